@@ -54,6 +54,8 @@ pub fn violated_invariant(mutant: Mutant) -> Invariant {
         Mutant::QueueReadsOn => Invariant::NoEventLost,
         Mutant::LettersNotNoted | Mutant::RowsTornApart => Invariant::SettledOnce,
         Mutant::ResidencyIgnored => Invariant::Residency,
+        Mutant::DrainNotAwaited => Invariant::DrainLosesNothing,
+        Mutant::LimitNotCharged => Invariant::LinkControls,
         Mutant::RestartedLeads => Invariant::OneWriter,
         Mutant::HlcGoesBack => Invariant::MonotonicHlc,
         Mutant::DoubtEndsEarly | Mutant::DoubtNotWritten => Invariant::DoubtUntilRepaired,
@@ -69,7 +71,9 @@ pub fn find_seed_exposing_mutant(
     jobs: usize,
 ) -> MutantResult {
     let first_seed = match violated_invariant(mutant) {
-        Invariant::Residency => first_seed.max(topology::FIRST_TOPOLOGY_SEED),
+        Invariant::Residency | Invariant::DrainLosesNothing | Invariant::LinkControls => {
+            first_seed.max(topology::FIRST_TOPOLOGY_SEED)
+        }
         _ => first_seed,
     };
     let mut first_catching_run: Option<(u64, Violation)> = None;

@@ -1,6 +1,6 @@
 //! A simulated node: its persistent state and its running process.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use meridian_metadata::catalog::Catalog;
@@ -106,6 +106,28 @@ pub struct MirrorLink {
     pub pending_connections: BTreeMap<NodeId, u64>,
     /// Number of attempts to open the main connection.
     pub connect_attempts: u32,
+    /// The shards that the state machine has been told about.
+    pub shards: BTreeSet<ShardId>,
+    /// The settings that the state machine was last given.
+    pub is_paused: bool,
+    pub limit: Option<u64>,
+    /// Credit that the sources may still hold from before the limit was set.
+    pub earlier_credit_bytes: u64,
+}
+
+impl MirrorLink {
+    pub fn new(state_machine: LinkConnections) -> Self {
+        Self {
+            state_machine,
+            open_connections: BTreeMap::new(),
+            pending_connections: BTreeMap::new(),
+            connect_attempts: 0,
+            shards: BTreeSet::new(),
+            is_paused: false,
+            limit: None,
+            earlier_credit_bytes: 0,
+        }
+    }
 }
 
 /// The sending end of a cross-region link, on the source node.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use meridian_sim::coverage::Coverage;
-use meridian_sim::{mutants, run};
+use meridian_sim::{mutants, run, topology};
 use meridian_types::mutant::Mutant;
 
 /// Returns the seeds to run. `MERIDIAN_SEED` selects a single seed, and `MERIDIAN_SEEDS` multiplies `base_count`.
@@ -17,9 +17,15 @@ fn seeds_to_run(base_count: u64) -> Range<u64> {
     }
 }
 
+/// Returns the seeds to run that change regions and links. Empty if `MERIDIAN_SEED` is set.
+fn topology_seeds(base_count: u64) -> impl Iterator<Item = u64> + Send {
+    let count = if std::env::var("MERIDIAN_SEED").is_ok() { 0 } else { seeds_to_run(base_count).count() };
+    (topology::FIRST_TOPOLOGY_SEED..).filter(|seed| topology::changes_topology(*seed)).take(count)
+}
+
 #[test]
 fn same_seed_gives_identical_trace() {
-    for seed in seeds_to_run(12) {
+    for seed in seeds_to_run(12).chain(topology_seeds(4)) {
         let (first_run, second_run) =
             (run::run_history(seed, None, true), run::run_history(seed, None, true));
         assert!(first_run.trace_lines == second_run.trace_lines, "seed {seed}");
@@ -40,8 +46,17 @@ fn same_seed_gives_identical_trace() {
 
 #[test]
 fn invariants_hold_and_coverage_is_complete() {
-    let seeds = seeds_to_run(400);
-    let is_full_run = seeds.end - seeds.start >= 400;
+    check_histories(seeds_to_run(400), EXPECTED_COVERAGE);
+}
+
+#[test]
+fn invariants_hold_while_regions_and_links_change() {
+    check_histories(topology_seeds(100), EXPECTED_TOPOLOGY_COVERAGE);
+}
+
+/// Checks that no seed violates an invariant, and that a full run reaches every expected label.
+fn check_histories(seeds: impl Iterator<Item = u64> + Send, expected_labels: &[&str]) {
+    let is_full_run = std::env::var("MERIDIAN_SEED").is_err();
     let mut coverage = Coverage::default();
     run::run_histories(seeds, 2, None, |outcome| {
         let seed = outcome.seed;
@@ -51,7 +66,7 @@ fn invariants_hold_and_coverage_is_complete() {
         true
     });
     let missing_labels: Vec<&str> =
-        EXPECTED_COVERAGE.iter().copied().filter(|label| coverage.count(label) == 0).collect();
+        expected_labels.iter().copied().filter(|label| coverage.count(label) == 0).collect();
     assert!(!is_full_run || missing_labels.is_empty(), "never met: {missing_labels:?}");
 }
 
@@ -65,6 +80,27 @@ fn checkers_catch_mutants() {
         assert!(result.caught_by.is_some(), "{mutant:?} is not caught by the checker of {invariant}");
     }
 }
+
+/// Coverage labels that the seeds with topology changes must reach.
+const EXPECTED_TOPOLOGY_COVERAGE: &[&str] = &[
+    "departure: a drained region is removed",
+    "departure: a drained region leaves the stream",
+    "departure: a removal is cancelled",
+    "departure: the catalog rejects a removal",
+    "link: Paused",
+    "link: Throttled",
+    "link: a shard is removed",
+    "link: connected to a relay",
+    "operation: a producer moves to another region",
+    "operator: a region is restored",
+    "process: stops because its region was removed",
+    "reject: Closed",
+    "residency: a rogue mirror fetches a shard",
+    "residency: a rogue node requests a repair",
+    "topology: AddRegion",
+    "topology: AddRegionToStream",
+    "topology: ForceRemoveRegion",
+];
 
 /// Coverage labels that a full run must reach.
 const EXPECTED_COVERAGE: &[&str] = &[

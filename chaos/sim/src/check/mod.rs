@@ -7,11 +7,13 @@ pub(crate) mod committed_visible;
 pub(crate) mod contiguity;
 pub(crate) mod cursors;
 pub(crate) mod doubt;
+pub(crate) mod drained;
 pub(crate) mod durable_ack;
 pub(crate) mod durable_marks;
 pub(crate) mod handled;
 pub(crate) mod holders;
 pub(crate) mod incarnations;
+pub(crate) mod link_limits;
 pub(crate) mod liveness;
 pub(crate) mod marks;
 pub(crate) mod monotonic_hlc;
@@ -74,6 +76,10 @@ pub enum Invariant {
     SurvivorDataRetained,
     /// No frame or position of a restricted stream reaches a region that may not store the stream.
     Residency,
+    /// A region that leaves the cluster or a stream as planned has handed over all its events.
+    DrainLosesNothing,
+    /// A paused link appends nothing, and a limited link stays within its limit.
+    LinkControls,
     /// No shard enters the faulted state unless a disk was damaged.
     NoFault,
     /// The cluster recovers once faults stop.
@@ -105,6 +111,8 @@ impl fmt::Display for Invariant {
             Self::RowsMatchLog => "rows are as the log says",
             Self::SurvivorDataRetained => "what survives stays",
             Self::Residency => "data residency",
+            Self::DrainLosesNothing => "a planned removal loses nothing",
+            Self::LinkControls => "pauses and limits hold",
             Self::NoFault => "no fault without damage",
             Self::Liveness => "gets well again",
             Self::CoreAssertions => "the cores' own checks",
@@ -133,6 +141,8 @@ pub(crate) struct Checkers {
     pub hlc_checker: monotonic_hlc::MonotonicHlcChecker,
     pub durable_marks: durable_marks::DurableMarks,
     pub residency: residency::ResidencyChecker,
+    pub drains: drained::DrainChecker,
+    pub link_limits: link_limits::LinkLimitChecker,
     pub violation: Option<Violation>,
 }
 

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use meridian_metadata::catalog::{
     Catalog, CatalogError, Change, Command, Genesis, MAX_FEATURE_LEVEL, Outcome, RegionRow, RegionState,
-    RequestId,
+    RequestId, ShardWrite, accepts_write,
 };
 use meridian_types::{NodeId, ShardId, Timestamp};
 use uuid::Uuid;
@@ -87,6 +87,11 @@ impl SimCluster {
         self.shards().into_iter().filter(|shard| self.stores(region, *shard)).collect()
     }
 
+    /// Returns whether a node's catalog lets it append a write of this kind, as the shard task asks in production.
+    pub(super) fn accepts_write(&self, id: NodeId, shard: ShardId, write: ShardWrite) -> bool {
+        self.nodes.get(&id).is_some_and(|node| accepts_write(&node.catalog, shard, write))
+    }
+
     /// Returns the shards that a node's process should host.
     pub(super) fn hosted_shards(&self, id: NodeId) -> Vec<ShardId> {
         self.nodes.get(&id).map_or_else(Vec::new, |node| node.catalog.servable_shards(node.origin))
@@ -130,6 +135,7 @@ impl SimCluster {
         for region in self.update_links(pid) {
             self.schedule_after(0, Event::LinkConnect(pid, region));
         }
+        self.remove_forbidden_shards(pid);
         self.schedule_all_reports(pid);
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use meridian_batch::{BatchBuilder, Codec, Event as BatchEvent, Producer, Sequence};
-use meridian_metadata::catalog::has_recovered;
+use meridian_metadata::catalog::{ShardWrite, has_recovered};
 use meridian_shard::{Ack, Input, Publish, PublishRejection, RequestId, find_past_producer};
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{
@@ -301,7 +301,9 @@ impl SimCluster {
             let pending = PendingRequest::Publish { client, batch_id, publish: Box::new(publish.clone()) };
             host.pending_requests.insert(request, pending);
         }
-        self.step_replica(node, shard, Input::Publish(publish));
+        let is_open = self.accepts_write(node, shard, ShardWrite::Events);
+        let input = if is_open { Input::Publish(publish) } else { Input::PublishIfDuplicate(publish) };
+        self.step_replica(node, shard, input);
     }
 
     pub(super) fn on_publish_response(

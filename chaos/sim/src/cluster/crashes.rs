@@ -222,7 +222,7 @@ impl SimCluster {
         self.record_result(Invariant::RecoveryMatchesDisk, recovery_result);
         self.record_result(Invariant::DoubtUntilRepaired, doubt_result);
         for (shard, applied_seq) in surviving_shards {
-            restore::record_surviving_seq(self, shard, applied_seq);
+            restore::record_survivor(self, id, shard, applied_seq);
         }
         let pid = ProcessId { node: id, generation };
         let linked_regions = self.update_links(pid);

@@ -1,6 +1,5 @@
 //! Simulates the receiving (mirror) side of each link, by executing the link core's effects with simulated I/O.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use meridian_mirror::{
@@ -14,9 +13,9 @@ use meridian_types::mutant::{self, Mutant};
 use meridian_types::{NodeId, ShardId};
 
 use super::catalog_rows::{region_id, region_index};
-use super::{Event, ProcessId, SimCluster, SourceMessage, labels, relays, skipping};
+use super::{Event, ProcessId, SimCluster, SourceMessage, labels, link_controls, relays, skipping};
 use crate::check::Invariant;
-use crate::node::{MirrorLink, SourceSession};
+use crate::node::{MirrorLink, Node, SourceSession};
 
 /// Bytes that the sending side of a link reads and sends at a time. This limit and `MAX_FRAME_BYTES` are kept small, so
 /// that even a link with little flow-control credit reads two shards at once.
@@ -32,6 +31,13 @@ pub struct LinkConnection {
     pub link: Option<(usize, ConnectionId)>,
     /// Arrival time of the last message in each direction, which keeps messages in order.
     pub last_arrivals_us: [u64; 2],
+}
+
+/// Returns `None` unless a node's link from `region` mirrors `shard`, and otherwise whether the shard has ended.
+fn link_carries(node: &Node, region: usize, shard: ShardId) -> Option<bool> {
+    let mut mirrored_shards = node.catalog.mirrored_shards(region_id(region)).into_iter();
+    let (_, has_ended) = mirrored_shards.find(|(mirrored_shard, _)| *mirrored_shard == shard)?;
+    node.catalog.may_store(node.origin.region, shard.no).then_some(has_ended)
 }
 
 impl SimCluster {
@@ -52,18 +58,32 @@ impl SimCluster {
             ended_links.flat_map(|(_, link)| link.open_connections.into_values()).collect();
         regions.retain(|region| !process.links.contains_key(region));
         for &region in &regions {
-            let link = MirrorLink {
-                state_machine: LinkConnections::new(config, pid.node),
-                open_connections: BTreeMap::new(),
-                pending_connections: BTreeMap::new(),
-                connect_attempts: 0,
-            };
-            process.links.insert(region, link);
+            process.links.insert(region, MirrorLink::new(LinkConnections::new(config, pid.node)));
         }
         for connection in ended_connections {
             self.remove_connection(connection);
         }
         regions
+    }
+
+    /// Removes the shards from a process's links that the local or the source region may no longer store.
+    pub(super) fn remove_forbidden_shards(&mut self, pid: ProcessId) {
+        let Some(node) = self.nodes.get(&pid.node) else { return };
+        let links = node.process.iter().flat_map(|process| &process.links);
+        let shards = links.flat_map(|(region, link)| link.shards.iter().map(move |shard| (*region, *shard)));
+        let forbidden_shards: Vec<(usize, ShardId)> =
+            shards.filter(|(region, shard)| link_carries(node, *region, *shard).is_none()).collect();
+        let now = self.wall_clock(pid.node);
+        for (region, shard) in forbidden_shards {
+            let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) else {
+                return;
+            };
+            let mut effects = Vec::new();
+            link.shards.remove(&shard);
+            link.state_machine.remove_shard(shard, now, &mut effects);
+            self.coverage.record_hit("link: a shard is removed");
+            self.execute_link_effects(pid, region, effects);
+        }
     }
 
     pub(super) fn tick_links(&mut self, pid: ProcessId) {
@@ -171,12 +191,29 @@ impl SimCluster {
 
     /// Passes an input to a link's state machine and executes the resulting effects.
     pub(super) fn step_link(&mut self, pid: ProcessId, region: usize, input: ConnectionsInput) {
+        match &input {
+            ConnectionsInput::Tick | ConnectionsInput::Connected(_) => {
+                link_controls::refresh(self, pid, region);
+            }
+            ConnectionsInput::Received(_, LinkInput::Frames { frames, .. }) => {
+                link_controls::refresh(self, pid, region);
+                link_controls::record_transfer(self, pid, region, frames);
+            }
+            _ => {}
+        }
         let now = self.wall_clock(pid.node);
         let Some(link) = self.process(pid).and_then(|process| process.links.get_mut(&region)) else { return };
+        if let ConnectionsInput::MirrorChanged(shard, _) = &input {
+            link.shards.insert(*shard);
+        }
         let mut effects = Vec::new();
         let coverage_label = labels::connections_input_label(&input);
         link.state_machine.step(input, now, &mut effects);
         self.coverage.record_hit(coverage_label);
+        self.execute_link_effects(pid, region, effects);
+    }
+
+    fn execute_link_effects(&mut self, pid: ProcessId, region: usize, effects: Vec<ConnectionsEffect>) {
         let mut connection_to_close = None;
         for effect in effects {
             let (id, effect) = match effect {
@@ -201,6 +238,7 @@ impl SimCluster {
             match effect {
                 LinkEffect::Append(shard, epoch, frames) => {
                     self.coverage.record_hit("link: Append");
+                    link_controls::check_not_paused(self, pid, region);
                     let (first, last) = (frames.first(), frames.last());
                     let seq_range = first.zip(last).map(|(first, last)| (first.header.seq, last.header.seq));
                     self.trace.write_line(
@@ -391,14 +429,7 @@ impl SimCluster {
         let Some(node) = self.nodes.get(&pid.node) else { return };
         // Find the links that carry this shard, as a production node does.
         let remote_regions = node.process.iter().flat_map(|process| process.links.keys().copied());
-        let remote_regions = remote_regions.filter(|_| node.catalog.may_store(node.origin.region, shard.no));
-        let link_for_shard = |region: usize| {
-            let mirrored_shards = node.catalog.mirrored_shards(region_id(region));
-            mirrored_shards
-                .into_iter()
-                .find(|(mirrored_shards, _)| *mirrored_shards == shard)
-                .map(|(_, is_past)| (region, is_past))
-        };
+        let link_for_shard = |region: usize| Some((region, link_carries(node, region, shard)?));
         let links: Vec<(usize, bool)> = remote_regions.filter_map(link_for_shard).collect();
         let Some(host) = self.process(pid).and_then(|process| process.hosts.get_mut(&shard)) else { return };
         host.is_progress_report_scheduled = false;

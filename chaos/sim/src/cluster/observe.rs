@@ -131,6 +131,8 @@ pub(super) fn check_committed(cluster: &mut SimCluster, pid: ProcessId, shard: S
         for frame in new_frames {
             let result = cluster.checkers.contiguity.check_commit(&frame);
             cluster.record_result(Invariant::NoGapOrDuplicate, result);
+            let result = cluster.checkers.drains.check_commit(&frame);
+            cluster.record_result(Invariant::DrainLosesNothing, result);
             let result = cluster.checkers.hlc_checker.check_commit(&frame);
             cluster.record_result(Invariant::MonotonicHlc, result);
             if cluster

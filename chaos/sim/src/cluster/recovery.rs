@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use meridian_shard::ShardKind;
 use meridian_types::{Lane, NodeId, Offset, Seq, ShardId};
 
-use super::{Event, SimCluster, restore, topology};
+use super::{Event, SimCluster, link_controls, restore, topology};
 use crate::check::{Invariant, incarnations, rows, same_bytes};
 
 /// Stops injecting faults, restarts every node and heals the network.
@@ -28,6 +28,7 @@ pub(super) fn stop_faults(cluster: &mut SimCluster) {
     for region in lost_regions {
         restore::restore(cluster, region);
     }
+    link_controls::lift_restrictions(cluster);
     let healed_connections = cluster.network.heal_all();
     for (from, to) in healed_connections {
         cluster.reset_connection(from, to);

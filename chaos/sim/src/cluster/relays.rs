@@ -28,21 +28,24 @@ pub(super) fn is_relayed(cluster: &SimCluster, connection: u64) -> bool {
 }
 
 /// Handles a link's new main connection. A connection to a relay is closed after a while, so that the link tries the
-/// origin again. A connection to the origin replaces all connections to relays.
+/// origin again. As in production, the link closes its extra connections to all other regions.
 pub(super) fn on_main_connected(cluster: &mut SimCluster, pid: ProcessId, region: usize, connection: u64) {
     if is_relayed(cluster, connection) {
         cluster.coverage.record_hit("link: connected to a relay");
-        return close_later(cluster, connection);
+        close_later(cluster, connection);
     }
+    let Some(source) = cluster.connections.get(&connection).map(|connection| connection.source.node) else {
+        return;
+    };
     let Some(link) = cluster.process(pid).and_then(|process| process.links.get(&region)) else { return };
     let open_nodes = link.open_connections.keys().filter_map(|id| match id {
         ConnectionId::Extra(node) => Some(node),
         ConnectionId::Main => None,
     });
     let nodes = open_nodes.chain(link.pending_connections.keys()).copied();
-    let relays: Vec<NodeId> = nodes.filter(|node| SimCluster::region_of(*node) != region).collect();
-    for relay in relays {
-        cluster.step_link(pid, region, ConnectionsInput::Retire(relay));
+    let is_elsewhere = |node: &NodeId| SimCluster::region_of(*node) != SimCluster::region_of(source);
+    for node in nodes.filter(is_elsewhere).collect::<Vec<_>>() {
+        cluster.step_link(pid, region, ConnectionsInput::Retire(node));
     }
 }
 

@@ -11,7 +11,7 @@ use super::catalog_rows::{node_row, region_id};
 use super::{Event, SimCluster, damage};
 use crate::check::Invariant;
 use crate::host::ShardHost;
-use crate::node::{Node, Process};
+use crate::node::Node;
 
 /// Records which data of each restored region survived the restore. The invariant checkers use this record.
 #[derive(Default)]
@@ -30,7 +30,10 @@ pub struct PastIncarnations {
 /// Schedules the loss of a majority of a region's disks, and drops its responses to clients until then. Returns false
 /// if the fault is not allowed now.
 pub(super) fn schedule_disk_loss(cluster: &mut SimCluster, region: usize) -> bool {
-    if !cluster.failing_regions.is_empty() || !may_lose_disks(cluster) {
+    if !cluster.failing_regions.is_empty()
+        || !cluster.live_regions().contains(&region)
+        || !may_lose_disks(cluster)
+    {
         return false;
     }
     let spared_node = if cluster.percent_chance(50) { isolate_leader(cluster, region) } else { None };
@@ -118,6 +121,7 @@ pub(super) fn lose_disks(cluster: &mut SimCluster, region: usize) {
         }
     }
     cluster.lost_regions.insert(region, lost_nodes);
+    lower_surviving_seqs(cluster);
     let delay_us = 200_000 + cluster.random_up_to(3_000_000);
     cluster.schedule_after(delay_us, Event::RestoreRegion(region));
 }
@@ -156,7 +160,7 @@ pub(super) fn restore(cluster: &mut SimCluster, region: usize) {
         cluster.past_incarnations.known_chain_hashes.insert(*shard, chain_hashes);
         // A node that was unreachable may have recorded a higher applied seq than `reported_seq`.
         let written_marks = cluster.nodes.values().filter_map(|node| {
-            let log = node.stored_logs.get(shard)?;
+            let log = node.stored_logs.get(shard).filter(|_| cluster.stores(node.region, *shard))?;
             // After bit flips, count only the frames that are still in the log: a mirror's only replica truncates its
             // log at the damage, and fetches the rest from the origin again.
             Some(if node.bits_flipped { log.applied_seq.min(log.last_seq()) } else { log.applied_seq })
@@ -168,12 +172,15 @@ pub(super) fn restore(cluster: &mut SimCluster, region: usize) {
         cluster.now_us,
         format_args!("region {region} is restored: {old_origin} is over, {recovered_seqs:?} is left"),
     );
+    let past_origins = cluster.catalog.state.past_origins_after_restore(region_id(region)).into_iter();
     let restore = RestoreRegion {
         region: region_id(region),
         incarnation: old_origin.incarnation,
         voters,
         lost_nodes,
-        past_incarnations: vec![collect_surviving_data(cluster, old_origin, region)],
+        past_incarnations: past_origins
+            .map(|(origin, _)| collect_surviving_data(cluster, origin, region))
+            .collect(),
     };
     let Some(Outcome::RegionRestored(row)) = cluster.commit_catalog_change(Change::RestoreRegion(restore))
     else {
@@ -201,25 +208,26 @@ pub(super) fn next_node_id(cluster: &SimCluster, region: usize, new_nodes: &[Nod
     NodeId(highest_id.0.max((region as u32 + 1) * 100) + 1)
 }
 
-/// Returns the processes that can respond to an operator's request: those that are running and not frozen.
-fn reachable_processes(cluster: &SimCluster) -> impl Iterator<Item = &Process> {
-    let reachable_nodes = cluster.nodes.values().filter(|node| node.frozen_until_us <= cluster.now_us);
-    reachable_nodes.filter_map(|node| node.process.as_ref())
+/// Returns the nodes that can respond to an operator's request: those that are running and not frozen.
+pub(super) fn reachable_nodes(cluster: &SimCluster) -> impl Iterator<Item = &Node> {
+    cluster.nodes.values().filter(|node| node.is_up() && node.frozen_until_us <= cluster.now_us)
 }
 
 /// Flushes the index of every reachable process, so that the data it reports survives a power loss, as with
 /// `ListShardsRequest.durable`.
 fn flush_reachable_indexes(cluster: &mut SimCluster) {
-    let flush_result = reachable_processes(cluster).try_for_each(|process| process.index.flush());
+    let flush_result = reachable_nodes(cluster)
+        .filter_map(|node| node.process.as_ref())
+        .try_for_each(|process| process.index.flush());
     cluster.record_result(Invariant::CoreAssertions, flush_result.map_err(|error| error.to_string()));
 }
 
 /// Collects what the reachable nodes report about the incarnation that is ending.
 fn collect_surviving_data(cluster: &SimCluster, origin: Origin, region: usize) -> PastIncarnation {
-    let reachable_nodes = cluster.nodes.values().filter(|node| node.frozen_until_us <= cluster.now_us);
-    let reports: Vec<_> = reachable_nodes
+    let reports: Vec<_> = reachable_nodes(cluster)
         .filter_map(|node| {
-            let hosts = node.process.as_ref()?.hosts.iter();
+            let hosts =
+                node.process.as_ref()?.hosts.iter().filter(|(shard, _)| cluster.stores(node.region, **shard));
             let to_applied_seq_entry = |shard: &ShardId, host: &ShardHost| {
                 ((shard.origin, u32::from(shard.no.0)), host.replica.log_positions().applied)
             };
@@ -235,7 +243,8 @@ fn collect_surviving_data(cluster: &SimCluster, origin: Origin, region: usize) -
 
 /// Returns the highest applied seq of `shard` among the reachable nodes.
 fn max_reachable_applied_seq(cluster: &SimCluster, shard: ShardId) -> Seq {
-    let hosts = reachable_processes(cluster).filter_map(|process| process.hosts.get(&shard));
+    let nodes = reachable_nodes(cluster).filter(|node| cluster.stores(node.region, shard));
+    let hosts = nodes.filter_map(|node| node.process.as_ref()?.hosts.get(&shard));
     hosts.map(|host| host.replica.log_positions().applied).max().unwrap_or_default()
 }
 
@@ -264,15 +273,41 @@ pub(super) fn restart_in_new_incarnation(cluster: &mut SimCluster, id: NodeId) {
         return cluster.record_result(Invariant::CoreAssertions, Err(error.to_string()));
     }
     for (shard, applied_seq) in applied_seqs {
-        record_surviving_seq(cluster, shard, applied_seq);
+        record_survivor(cluster, id, shard, applied_seq);
     }
     cluster.crash_for(id, false, 10_000);
 }
 
-/// Records that a surviving node has durably applied `shard` up to `applied`.
+/// Records that a node has durably applied `shard` up to `applied`, unless its region no longer stores the shard.
+pub(super) fn record_survivor(cluster: &mut SimCluster, id: NodeId, shard: ShardId, applied: Seq) {
+    if cluster.stores(SimCluster::region_of(id), shard) {
+        record_surviving_seq(cluster, shard, applied);
+    }
+}
+
+/// Records that `shard` must survive up to `applied`.
 pub(super) fn record_surviving_seq(cluster: &mut SimCluster, shard: ShardId, applied: Seq) {
     let surviving_seq = cluster.past_incarnations.surviving_seqs.entry(shard).or_default();
     *surviving_seq = (*surviving_seq).max(applied);
+}
+
+/// Handles the loss of a region that may have had the only copy of some frames. From now on, only the frames that a
+/// healthy region has on a majority of its replicas must survive.
+pub(super) fn lower_surviving_seqs(cluster: &mut SimCluster) {
+    let mut surviving_seqs = std::mem::take(&mut cluster.past_incarnations.surviving_seqs);
+    for (shard, surviving_seq) in &mut surviving_seqs {
+        let healthy_nodes = cluster.nodes.values().filter(|node| {
+            cluster.stores(node.region, *shard)
+                && !cluster.lost_regions.contains_key(&node.region)
+                && node.origin == cluster.origin(node.region)
+        });
+        let replicas =
+            healthy_nodes.filter_map(|node| Some(&node.process.as_ref()?.hosts.get(shard)?.replica));
+        let leaders = replicas.filter(|replica| replica.leader_epoch().is_some());
+        *surviving_seq =
+            leaders.map(|leader| leader.durable_seq()).max().unwrap_or_default().min(*surviving_seq);
+    }
+    cluster.past_incarnations.surviving_seqs = surviving_seqs;
 }
 
 /// Returns a shard's end: the committed end or, if the origin no longer writes to the shard, the highest seq that any

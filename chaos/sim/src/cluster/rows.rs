@@ -1,6 +1,7 @@
 //! Writes random key-value rows to logs, and checks them on the replicas that applied them.
 
 use bytes::Bytes;
+use meridian_metadata::catalog::ShardWrite;
 use meridian_shard::{Input, RequestId, StoreRows};
 use meridian_storage::StateRow;
 use meridian_types::{Seq, ShardId, TenantId};
@@ -16,6 +17,9 @@ const MAX_ROWS_PER_FRAME: u64 = 3;
 /// Writes random state rows to a random shard, through the shard's leader.
 pub(super) fn write_random_rows(cluster: &mut SimCluster) -> Option<()> {
     let (pid, shard) = cluster.random_leader()?;
+    if !cluster.accepts_write(pid.node, shard, ShardWrite::Internal) {
+        return None;
+    }
     let unique_value = cluster.next_id();
     let row_count = cluster.random_up_to(MAX_ROWS_PER_FRAME);
     let mut rows = Vec::new();

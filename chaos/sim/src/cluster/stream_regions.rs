@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use meridian_metadata::catalog::{Change, CreateStream, Membership, StreamSettings, UpdateStream};
-use meridian_types::{ShardNo, StreamName, TenantId};
+use meridian_types::{Priority, ShardNo, StreamName, TenantId};
 
 use super::SimCluster;
 use super::catalog_rows::{region_id, region_name};
@@ -17,6 +17,7 @@ pub(super) fn create_restricted_stream(cluster: &mut SimCluster) -> Option<()> {
     let settings = StreamSettings {
         partitions: cluster.swarm_config.partition_count,
         regions: regions.iter().copied().map(region_name).collect(),
+        priority: cluster.pick_random(&[Priority::Low, Priority::Normal, Priority::High])?,
         ..StreamSettings::default()
     };
     let name = StreamName::new("restricted").expect("the stream name is valid");
@@ -38,9 +39,21 @@ pub(super) fn add_region(cluster: &mut SimCluster) -> Option<()> {
     let region = cluster.pick_random(&candidates)?;
     let mut regions = regions_with(cluster, Some(Membership::Active));
     regions.push(region);
-    set_regions(cluster, &regions)?;
-    cluster.checkers.residency.record_joined(region);
-    Some(())
+    set_regions(cluster, &regions)
+}
+
+/// Starts a region's departure from the stream. Sometimes another region takes its place in the same change.
+pub(super) fn remove_region(cluster: &mut SimCluster) -> Option<()> {
+    let mut regions = regions_with(cluster, Some(Membership::Active));
+    let region = cluster.pick_random(&regions)?;
+    regions.retain(|other| *other != region);
+    if regions.is_empty() || cluster.percent_chance(30) {
+        regions.extend(cluster.pick_random(&regions_with(cluster, None)));
+    }
+    if regions.is_empty() {
+        return None;
+    }
+    set_regions(cluster, &regions)
 }
 
 /// Returns the live regions whose state in the stream's set is `membership`.
@@ -59,5 +72,7 @@ fn set_regions(cluster: &mut SimCluster, regions: &[usize]) -> Option<()> {
     let update = UpdateStream { id: stream.id, settings, expected_version: None };
     let reply = cluster.try_catalog_change(Change::UpdateStream(update)).map(drop);
     cluster.trace.write_line(cluster.now_us, format_args!("the stream gets regions {regions:?}: {reply:?}"));
-    reply.ok()
+    reply.ok()?;
+    regions.iter().for_each(|region| cluster.checkers.residency.record_joined(*region));
+    Some(())
 }

@@ -4,7 +4,7 @@ use meridian_metadata::catalog::{Membership, RegionState};
 use meridian_types::ShardNo;
 
 use super::catalog_rows::{region_id, region_index};
-use super::{Event, SimCluster, regions, relays, stream_regions};
+use super::{Event, SimCluster, departures, link_controls, regions, relays, stream_regions};
 use crate::topology::TopologyChange;
 
 /// Interval at which background tasks check whether a change can advance, in µs.
@@ -29,7 +29,11 @@ pub(super) fn make_random_change(cluster: &mut SimCluster) {
     let outcome = match change {
         TopologyChange::AddRegion => regions::add_region(cluster),
         TopologyChange::AddRegionToStream => stream_regions::add_region(cluster),
-        _ => None,
+        TopologyChange::RemoveRegionFromStream => stream_regions::remove_region(cluster),
+        TopologyChange::RemoveRegion => departures::remove_region(cluster),
+        TopologyChange::ForceRemoveRegion => departures::force_remove_region(cluster),
+        TopologyChange::PauseLink => link_controls::pause_or_resume(cluster),
+        TopologyChange::ThrottleLink => link_controls::change_limit(cluster),
     };
     if outcome.is_some() {
         cluster.fault_count += 1;
@@ -40,6 +44,7 @@ pub(super) fn make_random_change(cluster: &mut SimCluster) {
 pub(super) fn advance_changes(cluster: &mut SimCluster) {
     cluster.schedule_after(ADVANCE_INTERVAL_US, Event::AdvanceTopology);
     regions::activate_joining_regions(cluster);
+    departures::advance_departures(cluster);
     move_producers(cluster);
     if !cluster.faults_stopped && cluster.percent_chance(15) {
         relays::fetch_as_rogue_mirror(cluster);
@@ -57,7 +62,7 @@ fn move_producers(cluster: &mut SimCluster) {
     });
     for producer in 0..cluster.swarm_config.producer_count {
         let must_move = !writable_regions.contains(&cluster.clients.region_of(producer));
-        let move_percent = if must_move { 25 } else { u32::from(!cluster.faults_stopped) };
+        let move_percent = if must_move { 15 } else { u32::from(!cluster.faults_stopped) };
         if cluster.percent_chance(move_percent)
             && let Some(region) = cluster.pick_random(&writable_regions)
         {

@@ -88,11 +88,15 @@ pub enum Mutant {
     RowsTornApart,
     /// A source serves a restricted shard to a region that may not store it.
     ResidencyIgnored,
+    /// A region leaves the cluster or a stream without waiting until the other regions have its events.
+    DrainNotAwaited,
+    /// The frames that a link receives are not charged against its bandwidth limit.
+    LimitNotCharged,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 39] = [
+    pub const ALL: [Self; 41] = [
         Self::AckBeforeFlush,
         Self::PromiseNotSynced,
         Self::OldEpochCounts,
@@ -132,6 +136,8 @@ impl Mutant {
         Self::LettersNotNoted,
         Self::RowsTornApart,
         Self::ResidencyIgnored,
+        Self::DrainNotAwaited,
+        Self::LimitNotCharged,
     ];
 }
 

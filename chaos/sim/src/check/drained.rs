@@ -1,0 +1,47 @@
+//! Checks that a planned departure loses nothing. When a region finishes leaving the cluster or a stream, another
+//! region has every event that it committed, and it commits no more.
+
+use std::collections::BTreeSet;
+
+use meridian_storage::{Frame, FrameKind};
+use meridian_types::{Seq, ShardId};
+
+use super::reference::ReferenceLog;
+
+/// Tracks the shards whose origin has left as planned.
+#[derive(Debug, Default)]
+pub struct DrainChecker {
+    drained_shards: BTreeSet<ShardId>,
+}
+
+impl DrainChecker {
+    /// Records that the origin of `shard` has left, while the remaining regions have synced the shard up to
+    /// `remaining_seq`. Returns the seq of the shard's last event.
+    pub fn check_drained(
+        &mut self,
+        reference: &ReferenceLog,
+        shard: ShardId,
+        remaining_seq: Seq,
+    ) -> Result<Seq, String> {
+        self.drained_shards.insert(shard);
+        let last_events = reference.log(shard).iter().rfind(|frame| frame.header.kind == FrameKind::Events);
+        let last_seq = last_events.map_or(Seq::ZERO, |frame| frame.header.seq);
+        if remaining_seq >= last_seq {
+            return Ok(last_seq);
+        }
+        Err(format!(
+            "the origin of shard {shard} has left with events up to frame {last_seq}, but the other regions have \
+             only {remaining_seq} frames"
+        ))
+    }
+
+    pub fn check_commit(&self, frame: &Frame) -> Result<(), String> {
+        let (shard, seq) = (frame.header.shard_id(), frame.header.seq);
+        if frame.header.kind == FrameKind::Events && self.drained_shards.contains(&shard) {
+            return Err(format!(
+                "events are committed as frame {seq} of shard {shard}, after its origin has left"
+            ));
+        }
+        Ok(())
+    }
+}

@@ -138,9 +138,23 @@ fn wait_replicas_in_sync(cluster: &TestCluster, runtime: &Runtime, region: &str)
 /// but some shards do not. The restore must find the one remaining replica of those shards.
 #[test]
 fn restore_recovers_shards_from_last_replica() {
+    lose_two_of_five_nodes(false);
+}
+
+#[test]
+fn restore_recovers_shard_sets_from_last_replica() {
+    lose_two_of_five_nodes(true);
+}
+
+/// If `has_own_shards` is set, the stream is on a shard set.
+fn lose_two_of_five_nodes(has_own_shards: bool) {
     let runtime = new_runtime();
     let mut cluster =
         TestCluster::start_with(ClusterSetup { regions: &["us"], wan_rtts: "", edit_settings: None }, 5);
+    if has_own_shards {
+        let _ = cluster.run_cli(&["shard", "grow", "8000"]).failed_with(&["expected 1 to 1024"]);
+        let _ = cluster.run_cli(&["shard", "grow", "20"]).assert_success();
+    }
     cluster.create_stream(STREAM, PARTITIONS);
     let rows = cluster.wait_settled_shards("us");
     let publisher = runtime.block_on(connect_publisher(&cluster));

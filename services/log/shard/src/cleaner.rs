@@ -276,7 +276,10 @@ impl Cleaner {
             }
         }
         let mut candidates: Vec<(u64, DeadBytes)> = dead_bytes_by_file.into_iter().collect();
-        candidates.retain(|(file, _)| !self.compacted_files.contains_key(file) && !is_awaiting_retry(*file));
+        candidates.retain(|(file, dead)| {
+            !self.compacted_files.contains_key(file)
+                && (dead.first_dead_bytes_at == DeadBytes::URGENT || !is_awaiting_retry(*file))
+        });
         candidates.sort_by_key(|(_, dead)| std::cmp::Reverse(dead.bytes));
         let (is_urgent, mut shortfall_bytes) = (shortfall_bytes > 0, shortfall_bytes);
         let recent_cutoff_ms = now

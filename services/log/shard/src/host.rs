@@ -37,8 +37,8 @@ const FLUSH_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// recovery rereads all files written since the last flush, and those could total gigabytes.
 const VOLUME_FILES_PER_FLUSH: usize = 8;
 
-/// Interval between checks of whether the files with an erased shard's frames are gone.
-const PURGE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Initial and maximum delay between cleaner passes while files with an erased shard's frames remain.
+const PURGE_POLL_DELAY_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(4));
 
 /// Returns whether this node must never store the shards with a given number again. Once true, it stays true.
 pub type ErasedShardLookup = Arc<dyn Fn(ShardNo) -> bool + Send + Sync>;
@@ -614,13 +614,11 @@ impl ShardHost {
             self.shared.index.mark_file_overdue(file).map_err(io::Error::other)?;
         }
         drop(guard);
-        // The cleaner needs two passes for the file that is being written: one to close it, and one to compact it.
-        for _ in 0..2 {
-            self.trigger_cleanup();
-            tokio::time::sleep(PURGE_POLL_INTERVAL).await;
-        }
+        let (mut delay, max_delay) = PURGE_POLL_DELAY_BOUNDS;
         while !remaining_files().is_empty() {
-            tokio::time::sleep(PURGE_POLL_INTERVAL).await;
+            self.trigger_cleanup();
+            tokio::time::sleep(delay).await;
+            delay = max_delay.min(delay * 2);
         }
         // Wait for the end of the pass that is removing the last file.
         drop(self.cleaner_lock.lock().await);

@@ -20,6 +20,9 @@ pub struct DeadBytes {
 pub(super) type DeadBytesByFile = BTreeMap<u64, DeadBytes>;
 
 impl DeadBytes {
+    /// The `first_dead_bytes_at` of a file that must be compacted as soon as possible.
+    pub const URGENT: Timestamp = Timestamp(0);
+
     /// Loads the dead-byte count of every volume file from the index.
     pub(super) fn read_all(kv: &dyn KeyValueStore) -> Result<DeadBytesByFile, IndexError> {
         let key_range = KeyRange::prefix(&keys::cursor(keys::DEAD_BYTES_KIND, &[]));

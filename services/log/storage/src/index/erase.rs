@@ -75,7 +75,7 @@ impl Index {
     pub fn mark_file_overdue(&self, file: u64) -> Result<(), IndexError> {
         let mut dead_bytes_by_file = self.dead_bytes.lock();
         let bytes = dead_bytes_by_file.get(&file).map_or(0, |dead| dead.bytes);
-        let dead = DeadBytes { bytes, first_dead_bytes_at: Timestamp(0) };
+        let dead = DeadBytes { bytes, first_dead_bytes_at: DeadBytes::URGENT };
         dead_bytes_by_file.insert(file, dead);
         let mut batch = KvBatch::default();
         batch.put(Family::Cursors, keys::cursor(keys::DEAD_BYTES_KIND, &file.to_be_bytes()), dead.encode());

@@ -1,0 +1,67 @@
+//! Lets this region erase a shard set that it is leaving, once the set's other regions have its events. The leader of
+//! the region's placement group does this.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use meridian_metadata::catalog::{Change, Membership, ShardSetChange};
+use meridian_types::{ShardId, ShardNo, ShardRange};
+
+use super::drain::check_drained;
+use crate::admin::Admin;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Each check queries every node of the cluster.
+const MAX_CONCURRENT_CHECKS: usize = 16;
+
+/// Finishes the draining of each set as soon as that is safe. Never returns.
+pub async fn run_set_draining(admin: Admin) {
+    let mut logged_reasons: BTreeMap<ShardNo, String> = BTreeMap::new();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if !admin.is_ready() || admin.region().placement_group_status().1 != Some(admin.local_node().node) {
+            continue;
+        }
+        let (catalog, region) = (admin.catalog().state(), admin.host().local_origin().region);
+        let mut attempts = Vec::new();
+        for set in catalog.shard_sets() {
+            if set.membership(region) == Some(Membership::Draining) {
+                attempts.push(finish_draining(admin.clone(), set.shards, set.version, catalog.revision()));
+            }
+        }
+        let results: Vec<_> =
+            futures::stream::iter(attempts).buffer_unordered(MAX_CONCURRENT_CHECKS).collect().await;
+        let reasons: BTreeMap<ShardNo, String> = results.into_iter().filter_map(Result::err).collect();
+        for (set, waiting_for) in
+            reasons.iter().filter(|(set, reason)| logged_reasons.get(*set) != Some(*reason))
+        {
+            tracing::info!(
+                first_shard = set.0,
+                waiting_for,
+                "this region cannot erase a removed stream's shards yet"
+            );
+        }
+        logged_reasons = reasons;
+    }
+}
+
+/// Checks the set as it was at the catalog's `revision`, when it had `version`. The error is the set and what it waits
+/// for.
+async fn finish_draining(
+    admin: Admin,
+    shards: ShardRange,
+    version: u64,
+    revision: u64,
+) -> Result<(), (ShardNo, String)> {
+    let (set, region) = (ShardNo(shards.first), admin.host().local_origin().region);
+    let is_in_set = move |shard: ShardId| shards.contains(shard.no);
+    check_drained(&admin, region, revision, is_in_set).await.map_err(|reason| (set, reason))?;
+    let change = Change::ShardSets(ShardSetChange::FinishDraining { set, region, version });
+    admin
+        .gateway()
+        .propose_change(change)
+        .await
+        .map_err(|error| (set, format!("the catalog: {}", error.message)))?;
+    Ok(())
+}

@@ -57,6 +57,7 @@ LONG_TEST_PREFIXES = (
     "node_lifecycle::adds_and_replaces_nodes_under_load",
     "raft_stopped::",
     "restored::restore_command_starts_next_incarnation",
+    "restored::restore_recovers_shard_sets_from_last_replica",
     "retention::",
     "short::survives_power_loss_during_compaction",
     "checkers_catch_mutants",

@@ -130,6 +130,7 @@ impl ClientServers {
         tasks.spawn(run_billing_gauges(billing.clone()));
         tasks.spawn(admin.clone().run_shard_age_sampler());
         tasks.spawn(admin.clone().watch_deletions());
+        tasks.spawn(meridian_admin::operate::set_draining::run_set_draining(admin.clone()));
         tasks.spawn(meridian_admin::operate::set_erasure::run_set_erasure(admin.clone()));
         tasks.spawn(admin.clone().poll_gap_holders());
         tasks.spawn(admin.clone().watch_stalls());

@@ -35,6 +35,7 @@ mod rejections;
 mod remote_reads;
 mod restart;
 mod services;
+mod shard_sets;
 mod stalled_disk;
 mod streams;
 mod subscribe;

@@ -20,6 +20,7 @@ pub mod overview;
 pub mod remove_region;
 mod root_cause;
 pub(crate) mod rows;
+pub mod set_draining;
 pub mod set_erasure;
 mod shard_count;
 pub(crate) mod shards;

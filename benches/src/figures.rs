@@ -1,4 +1,5 @@
-//! Collects the results of the standalone suites (retention, groups, queues, Kafka listener and billing) into a table.
+//! Collects the results of the standalone suites (retention, groups, queues, Kafka listener, billing and links)
+//! into a table.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -14,6 +14,7 @@ mod jetstream;
 mod kafka;
 mod latency;
 mod limits;
+mod links;
 mod listener;
 mod load;
 mod machine;
@@ -109,6 +110,10 @@ struct Args {
     /// below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
     billing: Option<f64>,
+    /// Runs the link suite instead of the standard benchmarks: join, limit, priority and compression. A PART below 1
+    /// scales the workload down by that factor.
+    #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["billing", "kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
+    links: Option<f64>,
     /// Lists the benchmarks and their cases.
     #[arg(long)]
     list: bool,
@@ -196,12 +201,15 @@ async fn async_main() -> ExitCode {
 }
 
 async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
-    if let Some(scale) = args.retention.or(args.groups).or(args.queues).or(args.kafka).or(args.billing) {
+    if let Some(scale) =
+        args.retention.or(args.groups).or(args.queues).or(args.kafka).or(args.billing).or(args.links)
+    {
         let report = match (args.groups, args.queues, args.kafka) {
             (Some(_), ..) => groups::measure(scale, &args.only, dir).await?,
             (_, Some(_), _) => queues::measure(scale, &args.only, dir).await?,
             (.., Some(_)) => Box::pin(listener::measure(scale, &args.only, dir)).await?,
             _ if args.billing.is_some() => Box::pin(billing::measure(scale, &args.only, dir)).await?,
+            _ if args.links.is_some() => Box::pin(links::measure(scale, &args.only, dir)).await?,
             (None, None, None) => retention::measure(scale, &args.only, dir).await?,
         };
         match &args.out {

@@ -76,13 +76,26 @@ impl MeridianCluster {
             .map(|(id, site)| NodeSpec::new(site, id, security))
             .collect::<Result<_, _>>()?;
         node_specs.iter_mut().for_each(|spec| settings.clone_into(&mut spec.settings));
+        Self::start_nodes(binary, security, &node_specs, dir).await
+    }
+
+    /// Starts a cluster of the given nodes, which must be grouped by region.
+    ///
+    /// # Errors
+    /// Fails if a node does not start.
+    pub async fn start_nodes(
+        binary: &Path,
+        security: SecurityMode,
+        node_specs: &[NodeSpec],
+        dir: PathBuf,
+    ) -> Result<Self, BenchError> {
         if security == SecurityMode::On {
-            issue_certificates(binary, &dir, &node_specs).await?;
+            issue_certificates(binary, &dir, node_specs).await?;
         }
         let mut nodes = Vec::new();
-        for spec in &node_specs {
+        for spec in node_specs {
             let node_dir = dir.join(format!("node-{}", spec.id));
-            nodes.push(Node::start(binary, spec.clone(), &node_specs, node_dir).await?);
+            nodes.push(Node::start(binary, spec.clone(), node_specs, node_dir).await?);
         }
         for node in &mut nodes {
             node.wait_until_ready().await?;
@@ -91,8 +104,10 @@ impl MeridianCluster {
             SecurityMode::Off => None,
             SecurityMode::On => Some(Credentials::load(&dir, &nodes[0])?),
         };
-        let new_region = |site| Region::new(site, &node_specs, credentials.clone());
-        let regions: Vec<Region> = sites.iter().map(new_region).collect::<Result<_, _>>()?;
+        let regions: Vec<Region> = node_specs
+            .chunk_by(|one, other| one.site.region == other.site.region)
+            .map(|specs| Region::new(&specs[0].site, specs, credentials.clone()))
+            .collect::<Result<_, _>>()?;
         if security == SecurityMode::On {
             // Wait until each region accepts the owner's API key, which reaches the catalog only after the first node
             // starts.
@@ -101,6 +116,24 @@ impl MeridianCluster {
             }
         }
         Ok(Self { dir, nodes, regions, retention_bytes: None })
+    }
+
+    /// Adds a region with one node to a cluster that is not secure and has not grown before, and waits until the node
+    /// is ready.
+    ///
+    /// # Errors
+    /// Fails if the region is rejected or its node does not start.
+    pub async fn add_region(&mut self, binary: &Path, site: &Site) -> Result<(), BenchError> {
+        let founders: Vec<NodeSpec> = self.nodes.iter().map(|node| node.spec.clone()).collect();
+        let spec = NodeSpec::new(site, founders.len() + 1, SecurityMode::Off)?;
+        let region = Region::new(site, std::slice::from_ref(&spec), None)?;
+        let node_dir = self.dir.join(format!("node-{}", spec.id));
+        let mut node = Node::start(binary, spec, &founders, node_dir).await?;
+        node.add_region(binary).await?;
+        node.wait_until_ready().await?;
+        self.nodes.push(node);
+        self.regions.push(region);
+        Ok(())
     }
 
     /// Limits the streams that [`MeridianCluster::create_stream`] creates from now on to `bytes` bytes.
@@ -144,6 +177,14 @@ impl MeridianCluster {
             retention_bytes,
             ..StreamSettings::default()
         };
+        self.create_stream_with(stream, settings).await
+    }
+
+    /// Like [`MeridianCluster::create_stream`], with the given settings.
+    ///
+    /// # Errors
+    /// Fails if the request is rejected.
+    pub async fn create_stream_with(&self, stream: &str, settings: StreamSettings) -> Result<(), BenchError> {
         self.regions[0].client.admin().create_stream(stream, settings).await?;
         for region in &self.regions {
             retry_while_rejected(async || region.client.admin().get_stream(stream).await).await?;

@@ -14,6 +14,7 @@ pub use calls::UnaryPublisher;
 pub use cluster::{MeridianCluster, Region, idle_stream_name};
 pub use connection::{GroupClient, connect, connect_group_client};
 pub use messages::StreamingPublisher;
+pub use node::NodeSpec;
 pub use reader::Reader;
 pub use sdk::SdkPublisher;
 pub use worker::Worker;

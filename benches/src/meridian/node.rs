@@ -1,5 +1,6 @@
 //! Configures and runs one Meridian node. The process is killed on drop.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -30,6 +31,8 @@ pub struct NodeSpec {
     pub id: usize,
     /// Extra text appended to `node.toml`.
     pub settings: String,
+    /// The address of a proxy through which the other nodes reach this node's peer listener.
+    pub peer_proxy: Option<SocketAddr>,
     security: SecurityMode,
     client_peer_admin_ports: [u16; 3],
 }
@@ -38,11 +41,26 @@ impl NodeSpec {
     /// Creates a spec with free client, peer and admin ports.
     pub fn new(site: &Site, id: usize, security: SecurityMode) -> Result<Self, BenchError> {
         let client_peer_admin_ports = [site.free_port()?, site.free_port()?, site.free_port()?];
-        Ok(Self { site: site.clone(), id, settings: String::new(), security, client_peer_admin_ports })
+        Ok(Self {
+            site: site.clone(),
+            id,
+            settings: String::new(),
+            peer_proxy: None,
+            security,
+            client_peer_admin_ports,
+        })
     }
 
     pub fn client_url(&self) -> String {
         self.url(0)
+    }
+
+    pub fn peer_address(&self) -> String {
+        self.address(1)
+    }
+
+    fn peer_url(&self) -> String {
+        self.peer_proxy.map_or_else(|| self.url(1), |proxy| format!("http://{proxy}"))
     }
 
     fn url(&self, port_index: usize) -> String {
@@ -66,7 +84,7 @@ pub struct Node {
 }
 
 impl Node {
-    /// Formats and starts the node, without waiting for it to be ready.
+    /// Formats and starts the node, without waiting for it to be ready. `all_specs` are the cluster's founders.
     ///
     /// # Errors
     /// Fails if formatting or spawning fails.
@@ -89,6 +107,21 @@ impl Node {
         let process =
             node_command(binary, "serve", &spec, &dir)?.spawn().map_err(wrap_io_error("start a node"))?;
         Ok(Self { spec, dir, process })
+    }
+
+    /// Adds the node's region to the cluster, with this node as its only one.
+    ///
+    /// # Errors
+    /// Fails if `meridian region add` fails.
+    pub async fn add_region(&self, binary: &Path) -> Result<(), BenchError> {
+        let log_path = self.dir.join("region-add.log");
+        let mut command = self.spec.site.command(binary, &log_path)?;
+        command.args(["region", "add", self.spec.site.region, "--config"]).arg(self.dir.join("node.toml"));
+        if command.status().await.map_err(wrap_io_error("run `meridian region add`"))?.success() {
+            return Ok(());
+        }
+        let output = std::fs::read_to_string(log_path).unwrap_or_default();
+        Err(BenchError::other(format!("`meridian region add` failed; output:\n{output}")))
     }
 
     /// Waits until the node reports that it is ready.
@@ -226,7 +259,7 @@ fn build_node_toml(spec: &NodeSpec, all_specs: &[NodeSpec]) -> String {
         (1..).zip(regions).map(|(id, name)| format!("{{ id = {id}, name = \"{name}\" }}")).collect();
     let nodes = all_specs.iter().map(|node| {
         let (region, id) = (node.site.region, node.id);
-        let (peer, client) = (node.url(1), node.client_url());
+        let (peer, client) = (node.peer_url(), node.client_url());
         format!("{{ id = {id}, region = \"{region}\", peer = \"{peer}\", client = \"{client}\" }}")
     });
     let nodes: Vec<_> = nodes.collect();
@@ -237,8 +270,13 @@ fn build_node_toml(spec: &NodeSpec, all_specs: &[NodeSpec]) -> String {
         SecurityMode::Off => String::new(),
         SecurityMode::On => security_config_toml(spec.id),
     };
+    let advertised_toml = if all_specs.iter().any(|founder| founder.id == id) {
+        String::new()
+    } else {
+        format!("advertise_peer = \"{}\"\nadvertise_client = \"{}\"\n", spec.peer_url(), spec.client_url())
+    };
     format!(
-        "[node]\nid = {id}\nregion = \"{region}\"\ndata = \"data\"\n\n\
+        "[node]\nid = {id}\nregion = \"{region}\"\ndata = \"data\"\n{advertised_toml}\n\
          [cluster]\nuuid = \"{CLUSTER_UUID}\"\n\
          regions = [{}]\nnodes = [{}]\n\n\
          [listen]\nclient = \"{client}\"\npeer = \"{peer}\"\nadmin = \"{admin_address}\"\ninsecure_non_loopback = {is_non_loopback}\n{security_toml}{}",

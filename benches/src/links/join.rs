@@ -1,0 +1,135 @@
+//! Compares a joining region's catch-up rate with that of a region that was down, and measures what the join does to
+//! the source's publish latency.
+//!
+//! Both regions copy the same backlog from the same node, while that node acknowledges a paced load.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use meridian_sdk::{Event, PublisherOptions};
+use tokio::time::{interval, sleep};
+
+use super::{DESTINATION, meridian, wait_until_stored};
+use crate::cluster::Cluster;
+use crate::error::BenchError;
+use crate::figures::{Figure, WorkloadScale};
+use crate::latency::Latencies;
+use crate::measure::BenchRunner;
+use crate::meridian::MeridianCluster;
+use crate::plan::{SecurityMode, SystemUnderTest, TargetBound, Topology, VALUE_BYTES};
+use crate::results::median;
+use crate::site::{self, Site};
+use crate::text::{format_count, format_ms};
+
+const BACKLOG_STREAM: &str = "backlog";
+const PACED_STREAM: &str = "paced";
+const BACKLOG_EVENTS: u64 = 1_000_000;
+const REPETITIONS: u64 = 3;
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(1);
+/// How long the latency is measured without any catch-up.
+const QUIET_PERIOD: Duration = Duration::from_secs(4);
+/// Index of ap, the region that joins.
+const JOINING: usize = 2;
+
+/// Rates are in events per second, and latencies in microseconds.
+struct Trial {
+    backlog_rate: f64,
+    join_rate: f64,
+    quiet_p99: f64,
+    backlog_p99: f64,
+    join_p99: f64,
+}
+
+pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
+    let mut trials = Vec::new();
+    for _ in 0..scale.scale_count(REPETITIONS) {
+        trials.push(Box::pin(run_trial(bench, scale.scale_count(BACKLOG_EVENTS))).await?);
+    }
+    let median_of = |value: fn(&Trial) -> f64| median(trials.iter().map(value).collect()).unwrap_or(f64::NAN);
+    let median_ms = |value: fn(&Trial) -> f64| format!("{} ms", format_ms(median_of(value) as u64));
+    Ok(vec![
+        Figure {
+            label: "events/s that a joining region copies; a region that was down".to_owned(),
+            measured_text: format_count(median_of(|trial| trial.join_rate) as u64),
+            baseline_text: format_count(median_of(|trial| trial.backlog_rate) as u64),
+            checked_value: median_of(|trial| trial.join_rate / trial.backlog_rate),
+            target_bound: Some(TargetBound::AtLeast(0.8)),
+        },
+        Figure {
+            label: "ack p99 at the source during the join; without any catch-up".to_owned(),
+            measured_text: median_ms(|trial| trial.join_p99),
+            baseline_text: median_ms(|trial| trial.quiet_p99),
+            checked_value: median_of(|trial| trial.join_p99 / trial.quiet_p99),
+            target_bound: Some(TargetBound::AtMost(1.5)),
+        },
+        Figure {
+            label: "ack p99 at the source during the join; while a region that was down catches up"
+                .to_owned(),
+            measured_text: median_ms(|trial| trial.join_p99),
+            baseline_text: median_ms(|trial| trial.backlog_p99),
+            checked_value: median_of(|trial| trial.join_p99 / trial.backlog_p99),
+            target_bound: None,
+        },
+    ])
+}
+
+async fn run_trial(bench: &BenchRunner<'_>, events: u64) -> Result<Trial, BenchError> {
+    let (system, topology) = (SystemUnderTest::Meridian(SecurityMode::Off), Topology::TwoRegions);
+    let (sites, dir) = (site::loopback_sites(topology), bench.dir.to_path_buf());
+    let mut cluster = Cluster::start(system, topology, &sites, bench.binaries, dir).await?;
+    cluster.create_stream(BACKLOG_STREAM).await?;
+    cluster.create_stream(PACED_STREAM).await?;
+    cluster.pause_mirroring()?;
+    bench.fill_stream(&cluster, BACKLOG_STREAM, events).await?;
+    meridian(&cluster).resume_second_region()?;
+    let (backlog_rate, backlog_p99) = measure_catch_up(meridian(&cluster), DESTINATION, events).await?;
+    bench.wait_until_idle(&cluster).await?;
+    let (quiet_p99, ()) = ack_p99_during(meridian(&cluster), sleep(QUIET_PERIOD)).await?;
+
+    cluster.as_meridian()?.add_region(bench.binaries.meridian_path(), &Site::loopback_sites("ap")).await?;
+    let (join_rate, join_p99) = measure_catch_up(meridian(&cluster), JOINING, events).await?;
+    cluster.verify_convergence(BACKLOG_STREAM, events).await?;
+    cluster.shutdown().await?;
+    Ok(Trial { backlog_rate, join_rate, quiet_p99, backlog_p99, join_p99 })
+}
+
+/// Returns the rate at which a region copies the backlog, from its first event on, and the source's ack p99 meanwhile.
+async fn measure_catch_up(
+    cluster: &MeridianCluster,
+    region: usize,
+    events: u64,
+) -> Result<(f64, f64), BenchError> {
+    let start_count = wait_until_stored(cluster, region, BACKLOG_STREAM, 1).await?;
+    let started = Instant::now();
+    if start_count > events / 2 {
+        return Err(BenchError::other("the backlog was copied too quickly to measure; raise the scale"));
+    }
+    let catch_up =
+        async { wait_until_stored(cluster, region, BACKLOG_STREAM, events).await.map(|_| started.elapsed()) };
+    let (p99, elapsed) = ack_p99_during(cluster, catch_up).await?;
+    Ok(((events - start_count) as f64 / elapsed?.as_secs_f64(), p99))
+}
+
+/// Publishes at a fixed rate in the first region while `work` runs. Returns the ack p99 and the result of `work`.
+async fn ack_p99_during<T>(
+    cluster: &MeridianCluster,
+    work: impl Future<Output = T>,
+) -> Result<(f64, T), BenchError> {
+    let publisher = cluster.regions()[0].client.publisher(PACED_STREAM, PublisherOptions::default()).await?;
+    let value = Bytes::from(vec![7; VALUE_BYTES]);
+    // The first event opens the connection, so it is not measured.
+    publisher.send(Event::new(value.clone())).await?.await?;
+    let (mut work, mut ticker, mut deliveries) = (Box::pin(work), interval(PUBLISH_INTERVAL), Vec::new());
+    let result = loop {
+        tokio::select! {
+            result = &mut work => break result,
+            _ = ticker.tick() => deliveries.push(publisher.send(Event::new(value.clone())).await?),
+        }
+    };
+    let mut latencies = Latencies::new();
+    for delivery in deliveries {
+        latencies.record(delivery.await?.latency);
+    }
+    let quantiles = latencies.quantiles().ok_or_else(|| BenchError::other("nothing was acknowledged"))?;
+    Ok((quantiles.p99.max(1) as f64, result))
+}

@@ -1,0 +1,98 @@
+//! A TCP proxy in front of a node's peer listener, which counts and slows down what the node sends, and cuts its
+//! connections.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until};
+
+use crate::error::{BenchError, wrap_io_error};
+
+const BUFFER_BYTES: usize = 64 * 1024;
+/// A slowed connection may catch up by this much time, so that late timers do not lower its rate.
+const MAX_CATCH_UP: Duration = Duration::from_millis(10);
+
+/// A running proxy. Dropping it closes all connections.
+pub struct Proxy {
+    pub address: SocketAddr,
+    state: Arc<State>,
+    _task: JoinSet<()>,
+}
+
+#[derive(Default)]
+struct State {
+    sent_bytes: AtomicU64,
+    /// The capacity of each connection. Zero means unlimited.
+    bytes_per_second: AtomicU64,
+    cut: Notify,
+}
+
+impl Proxy {
+    /// Starts forwarding connections to `target`, from a free port on the loopback address.
+    pub async fn start(target: String) -> Result<Self, BenchError> {
+        let listener =
+            TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(wrap_io_error("start a proxy"))?;
+        let address = listener.local_addr().map_err(wrap_io_error("start a proxy"))?;
+        let (state, mut task) = (Arc::new(State::default()), JoinSet::new());
+        let task_state = state.clone();
+        task.spawn(async move {
+            let mut connections = JoinSet::new();
+            loop {
+                tokio::select! {
+                    accepted = listener.accept() => {
+                        let Ok((client, _)) = accepted else { return };
+                        connections.spawn(forward(client, target.clone(), task_state.clone()));
+                    }
+                    () = task_state.cut.notified() => connections.abort_all(),
+                    Some(_) = connections.join_next() => {}
+                }
+            }
+        });
+        Ok(Self { address, state, _task: task })
+    }
+
+    /// Returns the bytes that the node has sent on the connections that it accepted.
+    pub fn sent_bytes(&self) -> u64 {
+        self.state.sent_bytes.load(Relaxed)
+    }
+
+    /// Limits the rate at which each connection carries data from the node, like a slow network with deep buffers.
+    pub fn set_capacity(&self, bytes_per_second: Option<u64>) {
+        self.state.bytes_per_second.store(bytes_per_second.unwrap_or(0), Relaxed);
+    }
+
+    pub fn cut_connections(&self) {
+        self.state.cut.notify_one();
+    }
+}
+
+/// Copies data in both directions until either side closes the connection.
+async fn forward(mut client: TcpStream, target: String, state: Arc<State>) -> std::io::Result<()> {
+    let mut node = TcpStream::connect(target).await?;
+    client.set_nodelay(true)?;
+    node.set_nodelay(true)?;
+    let ((mut from_client, mut to_client), (mut from_node, mut to_node)) = (client.split(), node.split());
+    let responses = async {
+        let (mut buffer, mut busy_until) = (vec![0; BUFFER_BYTES], Instant::now());
+        while let bytes @ 1.. = from_node.read(&mut buffer).await? {
+            if let capacity @ 1.. = state.bytes_per_second.load(Relaxed) {
+                let transfer_time = Duration::from_secs_f64(bytes as f64 / capacity as f64);
+                busy_until = busy_until.max(Instant::now() - MAX_CATCH_UP) + transfer_time;
+                sleep_until(busy_until).await;
+            }
+            state.sent_bytes.fetch_add(bytes as u64, Relaxed);
+            to_client.write_all(&buffer[..bytes]).await?;
+        }
+        Ok::<_, std::io::Error>(())
+    };
+    tokio::select! {
+        result = responses => result,
+        result = tokio::io::copy(&mut from_client, &mut to_node) => result.map(drop),
+    }
+}

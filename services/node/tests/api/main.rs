@@ -20,6 +20,7 @@ mod kafka_groups;
 mod lag;
 mod latest;
 mod latest_by_key;
+mod link_controls;
 mod link_settings;
 mod metering;
 mod mirror_retention;

@@ -9,6 +9,11 @@ use std::collections::VecDeque;
 use meridian_storage::{Frame, FrameKind};
 use meridian_types::{LeaderEpoch, NodeId, Seq};
 
+/// Limits on the frames that are installed together with a checkpoint. The size limit also keeps their lanes within what
+/// one checkpoint can summarise.
+const MAX_BATCH_FRAMES: usize = 1024;
+const MAX_BATCH_BYTES: usize = 4 << 20;
+
 /// Where the frames that a replica receives come from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FrameSource {
@@ -55,6 +60,23 @@ impl CheckpointQueue {
             frames.push(frame);
         }
         Some(CheckpointQueueItem::Frames(epoch, source, frames))
+    }
+
+    /// Returns the checkpoint at the front, and the later frames of the same epoch that may be installed with it.
+    pub(crate) fn batch_candidates(&self) -> impl Iterator<Item = &Frame> {
+        let first_epoch = self.0.front().map(|(epoch, ..)| *epoch);
+        let mut batch_bytes = 0;
+        let frames = self.0.iter().take(MAX_BATCH_FRAMES).take_while(move |(epoch, _, frame)| {
+            let is_first = batch_bytes == 0;
+            batch_bytes += frame.encoded_len();
+            is_first || Some(*epoch) == first_epoch && batch_bytes <= MAX_BATCH_BYTES
+        });
+        frames.map(|(.., frame)| frame)
+    }
+
+    /// Removes the first `count` frames, once they are installed.
+    pub(crate) fn pop_batch(&mut self, count: usize) {
+        self.0.drain(..count);
     }
 
     /// Removes the checkpoint at the front, once it is installed or no longer needed.

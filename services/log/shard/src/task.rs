@@ -7,13 +7,12 @@ use std::time::{Duration, SystemTime};
 
 use meridian_batch::{BatchView, MaybeTraces};
 use meridian_storage::index::{FrameEffects, Index, IndexError};
-use meridian_storage::{
-    DroppedRun, Entry, Frame, FrameHeader, FrameKind, FrameLocation, Submission, WriterHandle,
-};
+use meridian_storage::{Entry, Frame, FrameHeader, FrameKind, FrameLocation, Submission, WriterHandle};
 use meridian_types::{Clock, Hlc, Lane, LeaderEpoch, NodeId, Seq, ShardId, StreamId, TenantId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
+use crate::checkpoint_batch::CheckpointBatch;
 use crate::checkpoint_queue::{CheckpointQueue, CheckpointQueueItem, FrameSource};
 use crate::handle::{Request, ShardHandle};
 use crate::message::LogPoint;
@@ -242,10 +241,9 @@ impl TaskState {
                             return self.step(Input::Connected);
                         }
                     }
-                    if !self.install_checkpoint(&frame, next_seq).await {
+                    if !self.install_checkpoints(next_seq).await {
                         return;
                     }
-                    self.checkpoint_queue.pop_checkpoint();
                 }
             }
             self.apply_pending();
@@ -253,43 +251,37 @@ impl TaskState {
         }
     }
 
-    /// Writes a checkpoint and skips the frames that it replaces. Returns `false` if the node is stopping or the
-    /// checkpoint is invalid.
-    async fn install_checkpoint(&mut self, checkpoint: &Frame, next_seq: Seq) -> bool {
+    /// Writes the checkpoint at the front of the queue, together with any further checkpoints and the frames between
+    /// them. Returns `false` if the node is stopping or the checkpoint is invalid.
+    async fn install_checkpoints(&mut self, next_seq: Seq) -> bool {
         let (shard, index) = (self.task.shard, self.task.index.clone());
-        let dropped_run = match DroppedRun::from_checkpoint(checkpoint) {
-            Ok(dropped_run) => dropped_run,
-            Err(what) => {
-                tracing::error!(%shard, seq = %checkpoint.header.seq, what, "discarded an unreadable checkpoint; this replica cannot catch up until it receives a readable one");
-                self.checkpoint_queue.clear();
-                return false;
-            }
+        let count = self.task.replica.count_through_last_checkpoint(self.checkpoint_queue.batch_candidates());
+        let batch = CheckpointBatch::new(
+            shard,
+            self.checkpoint_queue.batch_candidates().take(count),
+            next_seq,
+            &index,
+        );
+        let Some(batch) = batch else {
+            tracing::error!(%shard, seq = %next_seq, "discarded an unreadable checkpoint; this replica cannot catch up until it receives a readable one");
+            self.checkpoint_queue.clear();
+            return false;
         };
-        // The checkpoint must not discard events that this replica already stores, even if the sender deleted later
-        // events of the same lane.
-        let dropped_run = dropped_run.trim_for_replica(next_seq, |stream, partition| {
-            let lane = index.lane(Lane { stream, partition, origin: shard.origin }).ok().flatten()?;
-            (lane.start_offset < lane.end).then_some(lane.start_offset)
-        });
-        let (location_tx, location_rx) = oneshot::channel();
+        let (locations_tx, locations_rx) = oneshot::channel::<Option<Vec<FrameLocation>>>();
         self.task.writer.submit(Submission {
             shard,
-            entries: vec![Entry::Frame(dropped_run.to_checkpoint())],
+            entries: batch.entries(),
             on_flushed: Box::new(move |flushed| {
-                let _ = location_tx.send(flushed.locations.first().copied().flatten());
+                drop(locations_tx.send(flushed.locations.into_iter().collect()))
             }),
         });
-        let Ok(Some(location)) = location_rx.await else { return false };
-        match index.skip_dropped_run(shard, &dropped_run, location) {
-            Ok(skipped) => {
-                self.task.totals.events += skipped.events;
-                self.task.totals.payload_bytes += skipped.skipped_bytes;
-            }
-            Err(error) => {
-                self.fail_fatally(format!("cannot write a checkpoint to the index: {error}"));
-                return false;
-            }
+        let Ok(Some(locations)) = locations_rx.await else { return false };
+        if let Err(error) = batch.apply(&locations, &index, &mut self.task.totals) {
+            self.fail_fatally(format!("cannot write a checkpoint to the index: {error}"));
+            return false;
         }
+        self.checkpoint_queue.pop_batch(count);
+        let dropped_run = batch.summary;
         self.applied_hlc = dropped_run.end().hlc;
         (self.submitted_applied_mark, self.synced_applied_seq) = (
             self.submitted_applied_mark.max(dropped_run.last_seq()),

@@ -1,8 +1,10 @@
 //! Tests of adding a region to a running cluster.
 
+use meridian_types::{Clock as _, SystemClock};
 use meridian_wire::v1::subscribe_response::Response;
 use meridian_wire::{Reason, v1};
 
+use crate::mirror_retention::wait_for_offset_range;
 use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest, values_by_partition};
 use crate::support::*;
 
@@ -81,4 +83,27 @@ async fn nothing_depends_on_a_region_until_it_has_joined() {
     eu.restart().await;
     us.wait_for_region_state("eu", v1::RegionState::Active).await;
     assert_eq!(read_values(&mut subscribe(&eu).await, 1).await, ["1"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn region_with_limited_history_skips_older_events_without_a_gap() {
+    let us = TestNode::start().await;
+    us.create_stream("a", 1).await;
+    us.publish_values("a", 0, &["old"; 3]).await;
+    let history_from_ms = SystemClock.now().0 + 1;
+    wait_until("the history starts", async || SystemClock.now().0 >= history_from_ms).await;
+    us.publish_values("a", 0, &["new"]).await;
+    let request = v1::AddRegionRequest { name: "eu".into(), history_from_ms, ..Default::default() };
+    let mut eu = us.add_region_with(request).await;
+    // Interrupt the join.
+    eu.request_stop();
+    eu.wait_stopped().await;
+    eu.restart().await;
+    us.wait_for_region_state("eu", v1::RegionState::Active).await;
+    wait_for_offset_range(&eu, "a", 3, 4).await;
+    assert_eq!(read_values(&mut subscribe(&eu).await, 1).await, ["new"]);
+    assert_eq!(eu.cluster().list_gaps(v1::ListGapsRequest::default()).await.unwrap().into_inner().gaps, []);
+
+    let ap = eu.add_region("ap").await;
+    wait_for_offset_range(&ap, "a", 0, 4).await;
 }

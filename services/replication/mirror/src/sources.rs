@@ -5,6 +5,11 @@ use std::sync::Arc;
 
 use meridian_types::{NodeId, RegionName};
 
+use crate::status::{LinkState, LinkStatus};
+
+/// A joining region fetches the rest from the origin once it lacks fewer bytes than this.
+const HISTORY_COPIED_LAG_BYTES: u64 = 8 << 20;
+
 /// A node from which a region's frames can be fetched.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Source {
@@ -24,6 +29,8 @@ pub(crate) struct SourceSelector {
     origin_node_cursor: usize,
     relay_cursor: usize,
     consecutive_failures: usize,
+    /// A relay that is nearer than the origin. A joining region uses it until the history is copied or the relay fails.
+    history_source: Option<Source>,
 }
 
 impl SourceSelector {
@@ -35,6 +42,32 @@ impl SourceSelector {
             origin_node_cursor: start_index,
             relay_cursor: 0,
             consecutive_failures: 0,
+            history_source: None,
+        }
+    }
+
+    /// Returns the nodes to compare as sources of the history: those of `relays` and of the origin, or none if there is
+    /// no choice.
+    pub fn history_candidates(&self, relays: &[RegionName]) -> Vec<Source> {
+        let mut nodes = if relays.is_empty() { Vec::new() } else { (self.nodes)() };
+        nodes.retain(|source| self.is_direct(source) || relays.contains(&source.region));
+        nodes
+    }
+
+    pub fn copy_history_from(&mut self, source: Option<Source>) {
+        self.history_source = source;
+    }
+
+    /// Whether the link must stay with its relay although the origin is reachable.
+    pub fn is_copying_history(&self) -> bool {
+        self.history_source.is_some()
+    }
+
+    /// Ends the copying of the history once the link has nearly caught up with its source.
+    pub fn record_status(&mut self, status: &LinkStatus) {
+        let is_caught_up = status.state == LinkState::Live && status.lag_bytes < HISTORY_COPIED_LAG_BYTES;
+        if is_caught_up || status.state == LinkState::Faulted {
+            self.history_source = None;
         }
     }
 
@@ -43,6 +76,9 @@ impl SourceSelector {
     /// Normally cycles through the origin's nodes. If the connection was lost and every origin node has failed since,
     /// alternates between relays (nodes of other regions) and origin nodes.
     pub fn next_source(&mut self) -> Option<Source> {
+        if self.is_copying_history() {
+            return self.history_source.clone();
+        }
         let (origin_nodes, relays): (Vec<_>, Vec<_>) =
             (self.nodes)().into_iter().partition(|source| self.is_direct(source));
         let failures_after_origin_attempts = self.consecutive_failures.checked_sub(origin_nodes.len() + 1);
@@ -65,6 +101,7 @@ impl SourceSelector {
 
     /// Records a failed attempt or a lost connection.
     pub fn record_failure(&mut self) {
+        self.history_source = None;
         self.consecutive_failures = self.consecutive_failures.saturating_add(1);
     }
 
@@ -140,6 +177,23 @@ mod tests {
             source_selector.is_direct(&make_source("us", 2))
                 && !source_selector.is_direct(&make_source("eu", 4))
         );
+    }
+
+    #[test]
+    fn copies_history_from_relay_until_caught_up_or_failed() {
+        let mut sources = selector(vec![make_source("us", 1), make_source("eu", 4), make_source("ap", 7)]);
+        assert_eq!(sources.history_candidates(&[]), []);
+        let candidates = sources.history_candidates(&[RegionName::new("eu").unwrap()]);
+        assert_eq!(candidates, [make_source("us", 1), make_source("eu", 4)]);
+        sources.copy_history_from(Some(make_source("eu", 4)));
+        assert_eq!(pick_and_fail(&mut sources, 2), [4, 1]);
+        sources.copy_history_from(Some(make_source("eu", 4)));
+        let live = |lag_bytes| LinkStatus { state: LinkState::Live, lag_bytes, ..LinkStatus::default() };
+        for (status, is_copying) in [(LinkStatus::default(), true), (live(1 << 30), true), (live(100), false)]
+        {
+            sources.record_status(&status);
+            assert_eq!(sources.is_copying_history(), is_copying, "{status:?}");
+        }
     }
 
     #[test]

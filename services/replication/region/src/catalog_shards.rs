@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 
 use meridian_metadata::CatalogHandle;
+use meridian_mirror::HistoryLimit;
 use meridian_types::{Incarnation, NodeId, Origin, RegionName, Seq, ShardId};
 
 use crate::inputs::ShardCatalog;
+use crate::sources::history_limit;
 
 /// A `ShardCatalog` that is backed by the cluster's catalog.
 pub struct CatalogShards {
@@ -36,6 +38,10 @@ impl ShardCatalog for CatalogShards {
     fn may_store(&self, region: &RegionName, shard: ShardId) -> bool {
         let state = self.catalog.state();
         state.region_by_name(region).is_some_and(|region| state.may_store(region.id, shard.no))
+    }
+
+    fn history_limit(&self, region: &RegionName) -> Option<HistoryLimit> {
+        history_limit(self.catalog.state().region_by_name(region)?)
     }
 
     fn revision(&self) -> u64 {

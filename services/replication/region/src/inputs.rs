@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use meridian_metadata::driver::{FenceResponse, Heartbeat};
+use meridian_mirror::HistoryLimit;
 use meridian_types::{Boot, NodeId, RegionName, Seq, ShardId};
 
 /// An event sent to the region's agent.
@@ -30,6 +31,9 @@ pub trait ShardCatalog: Send + Sync + 'static {
 
     /// Whether `region` may store the shard. False for an unknown region or shard set.
     fn may_store(&self, region: &RegionName, shard: ShardId) -> bool;
+
+    /// Returns the limit on the history that `region` copies, if it has one.
+    fn history_limit(&self, region: &RegionName) -> Option<HistoryLimit>;
 
     /// Returns the number of catalog changes that this node has applied.
     fn revision(&self) -> u64;

@@ -11,16 +11,17 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use meridian_metadata::CatalogHandle;
-use meridian_metadata::catalog::{Catalog, RetentionPolicy};
+use meridian_metadata::catalog::{Catalog, RegionRow, RetentionPolicy};
 use meridian_mirror::DroppedFramesHandler;
 use meridian_shard::{EarlyDeletion, ReadError, Reader};
-use meridian_storage::DroppedRun;
+use meridian_storage::{DroppedLane, DroppedRun};
 use meridian_types::{Clock, Lane, Offset, RegionId, RegionName, Seq, ShardId, Timestamp};
 use meridian_wire::v1::word::Word;
 use parking_lot::Mutex;
 
 use crate::gaps::{self, Gap, GapCause};
 use crate::region::Region;
+use crate::sources::history_limit;
 
 /// How long an expired gap stays listed, so that an operator can find out why the gap was reported to readers.
 const GAP_LIST_RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -51,9 +52,7 @@ impl GapStatus {
         if retention.deleted || trim_offset >= gap.end_offset {
             return Self::Obsolete;
         }
-        let is_expired = retention
-            .max_age
-            .is_some_and(|age| now.0 >= gap.newest_received_at.0.saturating_add(saturating_millis(age)));
+        let is_expired = has_expired(gap, &retention, now);
         let is_within_list_retention =
             now.0 < gap.skipped_at.0.saturating_add(saturating_millis(GAP_LIST_RETENTION));
         if gap.cause != GapCause::NeverReceived {
@@ -74,6 +73,58 @@ impl GapStatus {
         } else {
             Self::Missed
         }
+    }
+}
+
+fn has_expired(gap: &Gap, retention: &RetentionPolicy, now: Timestamp) -> bool {
+    retention
+        .max_age
+        .is_some_and(|age| now.0 >= gap.newest_received_at.0.saturating_add(saturating_millis(age)))
+}
+
+/// Whether `local_region` would keep a gap's events, although the node that sent the checkpoint lacks them. That node can
+/// be in any region, including one with a shorter retention or a limited history.
+fn is_worth_searching(gap: &Gap, state: &Catalog, local_region: RegionId, now: Timestamp) -> bool {
+    let retention = state.retention_policy(gap.lane.stream, local_region);
+    let keeps_less = |region: &Arc<RegionRow>| {
+        let other = state.retention_policy(gap.lane.stream, region.id);
+        let has_limit = other.max_age.is_some() || other.max_bytes_per_lane.is_some();
+        has_limit && !retains_no_more_than(&retention, &other)
+            || region.history_start().is_some_and(|start| gap.newest_received_at < start)
+    };
+    match GapStatus::evaluate(gap, state, local_region, now) {
+        GapStatus::Missed => true,
+        GapStatus::Expired => {
+            !has_expired(gap, &retention, now)
+                && state.live_regions().filter(|region| region.id != local_region).any(keeps_less)
+        }
+        GapStatus::Obsolete => false,
+    }
+}
+
+/// Whether a lane's deleted events are from before `region` was added, and it would not have kept them.
+fn is_unwanted_history(
+    state: &Catalog,
+    region: &RegionRow,
+    lane: Lane,
+    dropped: &DroppedLane,
+    now: Timestamp,
+) -> bool {
+    let gap = never_received_gap(lane, Offset::ZERO, dropped, now);
+    history_limit(region).is_some_and(|limit| limit.excludes(lane.origin, dropped.tenant, dropped.last_hlc))
+        || region.added_at.is_some_and(|added_at| gap.newest_received_at < added_at)
+            && !is_worth_searching(&gap, state, region.id, now)
+}
+
+fn never_received_gap(lane: Lane, start_offset: Offset, dropped: &DroppedLane, now: Timestamp) -> Gap {
+    Gap {
+        lane,
+        start_offset,
+        end_offset: dropped.end,
+        skipped_at: now,
+        newest_received_at: dropped.last_hlc.time(),
+        unreachable_regions: Vec::new(),
+        cause: GapCause::NeverReceived,
     }
 }
 
@@ -125,24 +176,15 @@ impl GapRecorder {
             let lane = Lane { stream, partition, origin: shard.origin };
             let start_offset = reader.lane(lane)?.map_or(Offset::ZERO, |state| state.end);
             if start_offset < dropped_lane.end {
-                let (end_offset, newest_received_at) = (dropped_lane.end, dropped_lane.last_hlc.time());
-                gaps.push(Gap {
-                    lane,
-                    start_offset,
-                    end_offset,
-                    skipped_at: now,
-                    newest_received_at,
-                    unreachable_regions: Vec::new(),
-                    cause: GapCause::NeverReceived,
-                });
+                gaps.push(never_received_gap(lane, start_offset, dropped_lane, now));
             }
         }
         Ok(gaps)
     }
 
     /// Returns the gaps, each with its status, that the mirror would have after skipping the deleted frames in
-    /// `dropped_run`. Also returns the time when mirroring of the shard began, or `None` if it began before this
-    /// process started.
+    /// `dropped_run`. Also returns the time when mirroring of the shard began, or `None` if it began when the
+    /// cluster was bootstrapped.
     async fn evaluate_gaps(
         &self,
         shard: ShardId,
@@ -169,6 +211,7 @@ impl GapRecorder {
             Err(_) => Vec::new(),
         };
         let state = self.catalog.state();
+        let started_at = started_at.or_else(|| state.region(local_region)?.added_at);
         let gaps = gaps.into_iter().map(|gap| {
             let status = GapStatus::evaluate(&gap, &state, local_region, now);
             (gap, status)
@@ -248,6 +291,22 @@ impl GapRecorder {
 }
 
 impl DroppedFramesHandler for GapRecorder {
+    fn is_unwanted_history(&self, shard: ShardId, dropped_run: &DroppedRun) -> bool {
+        let (state, now) = (self.catalog.state(), self.clock.now());
+        let region = state.region_by_name(&self.region.0.identity.region);
+        region.filter(|region| region.added_at.is_some()).is_some_and(|region| {
+            dropped_run.lanes().all(|(stream, partition, dropped)| {
+                is_unwanted_history(
+                    &state,
+                    region,
+                    Lane { stream, partition, origin: shard.origin },
+                    dropped,
+                    now,
+                )
+            })
+        })
+    }
+
     fn are_frames_needed(&self, shard: ShardId, dropped_run: DroppedRun) -> BoxFuture<'_, bool> {
         async move {
             let (evaluated_gaps, started_at) = self.evaluate_gaps(shard, dropped_run).await;
@@ -255,7 +314,13 @@ impl DroppedFramesHandler for GapRecorder {
             // events are needed only if this region would retain them.
             let is_after_start =
                 |gap: &Gap| started_at.is_none_or(|started_at| gap.newest_received_at >= started_at);
-            evaluated_gaps.iter().any(|(gap, status)| *status == GapStatus::Missed || is_after_start(gap))
+            let (state, now) = (self.catalog.state(), self.clock.now());
+            self.region.0.local_origin().is_some_and(|local_origin| {
+                let mut gaps = evaluated_gaps.iter().map(|(gap, _)| gap);
+                gaps.any(|gap| {
+                    is_after_start(gap) || is_worth_searching(gap, &state, local_origin.region, now)
+                })
+            })
         }
         .boxed()
     }
@@ -272,13 +337,70 @@ impl DroppedFramesHandler for GapRecorder {
 
 #[cfg(test)]
 mod tests {
-    use meridian_metadata::catalog::{Change, Command, CreateStream, RegionRetention, StreamSettings};
-    use meridian_types::{Cursor, Origin, Partition, StreamId, StreamName, TenantId};
+    use meridian_metadata::catalog::{
+        AddRegion, Change, Command, CreateStream, RegionChange, RegionRetention, StreamSettings,
+    };
+    use meridian_types::{Cursor, Hlc, NodeId, Origin, Partition, StreamId, StreamName, TenantId};
 
     use super::*;
     use crate::tests_support::{build_catalog, region_name};
 
     const DAY_MS: u64 = 24 * 3_600_000;
+
+    #[test]
+    fn added_region_skips_old_events_unless_its_source_may_keep_less() {
+        let mut state = build_catalog(&["us", "eu"]);
+        let one_day = RegionRetention { retention_ms: Some(DAY_MS), retention_bytes: None };
+        for (name, region_retention) in
+            [("same", Default::default()), ("short-in-eu", [(region_name("eu"), one_day)].into())]
+        {
+            let settings = StreamSettings {
+                partitions: 1,
+                retention_ms: Some(7 * DAY_MS),
+                region_retention,
+                ..StreamSettings::default()
+            };
+            let create =
+                CreateStream { tenant: TenantId::DEFAULT, name: StreamName::new(name).unwrap(), settings };
+            state.apply(Command::new(Timestamp(1), Change::CreateStream(create))).unwrap();
+        }
+        let now = Timestamp(10 * DAY_MS);
+        let full = RegionRow::first_incarnation(RegionId(3), region_name("ap"), 4);
+        let full = RegionRow { added_at: Some(now), ..full };
+        let limited = RegionRow { history_from: Some(Timestamp(9 * DAY_MS)), ..full.clone() };
+        // `retention_policy` needs the region's row.
+        let add = AddRegion {
+            name: full.name.clone(),
+            shard_count: 4,
+            founders: vec![NodeId(3)],
+            history_from: None,
+            is_witness: false,
+            replace: false,
+        };
+        state.apply(Command::new(now, Change::Region(RegionChange::Add(add)))).unwrap();
+        let is_unwanted = |region: &RegionRow, stream: u64, day: u64| {
+            let lane = Lane {
+                stream: StreamId(stream),
+                partition: Partition(0),
+                origin: Origin::first(RegionId(1)),
+            };
+            let dropped = DroppedLane {
+                tenant: TenantId::DEFAULT,
+                start: Offset(5),
+                end: Offset(5),
+                event_count: 5,
+                payload_bytes: 50,
+                last_hlc: Hlc((day * DAY_MS) << 16),
+                last_timestamp: Timestamp(0),
+            };
+            is_unwanted_history(&state, region, lane, &dropped, now)
+        };
+        assert!(is_unwanted(&full, 1, 8));
+        assert!(!is_unwanted(&full, 1, 11), "published after the region was added");
+        assert!(!is_unwanted(&full, 2, 8), "the checkpoint may come from eu while us has the events");
+        assert!(is_unwanted(&full, 2, 2), "expired everywhere");
+        assert!(is_unwanted(&limited, 2, 8));
+    }
 
     #[test]
     fn events_beyond_local_retention_are_not_missed() {

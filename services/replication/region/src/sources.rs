@@ -1,10 +1,10 @@
-//! Lists the nodes from which missing or damaged frames can be fetched.
+//! Lists the nodes and regions from which missing or damaged frames can be fetched.
 
 use std::sync::Arc;
 
 use meridian_metadata::CatalogHandle;
-use meridian_metadata::catalog::NodeRow;
-use meridian_mirror::{KnownNodes, RepairSources, Source};
+use meridian_metadata::catalog::{Catalog, NodeRow, RegionRow, RegionState};
+use meridian_mirror::{HistoryLimit, KnownNodes, RepairSources, Source};
 use meridian_types::RegionName;
 
 use crate::region::Region;
@@ -19,6 +19,36 @@ pub fn remote_nodes_lookup(local_region: RegionName, catalog: CatalogHandle) -> 
         };
         state.nodes().filter_map(to_remote_source).collect()
     })
+}
+
+/// Returns the limit on the history that `region` copies, if it has one.
+pub(crate) fn history_limit(region: &RegionRow) -> Option<HistoryLimit> {
+    region.history_start().map(|start| HistoryLimit { region: region.id, start })
+}
+
+/// Returns the other regions from which `local_region` may copy the history of `origin`: those that have all of it, and
+/// whose own link to `local_region` no operator has limited or paused. Returns none once `local_region` has joined.
+pub(crate) fn history_regions(
+    state: &Catalog,
+    local_region: &RegionName,
+    origin: &RegionName,
+) -> Vec<RegionName> {
+    let local_region =
+        state.region_by_name(local_region).filter(|region| region.state == RegionState::Joining);
+    let Some((local_region, origin)) = local_region.zip(state.region_by_name(origin)) else {
+        return Vec::new();
+    };
+    let mut shards = state.mirrored_shards(origin.id);
+    shards.retain(|(shard, _)| state.may_store(local_region.id, shard.no));
+    let is_suitable = |region: &&Arc<RegionRow>| {
+        let link = state.link(region.id, local_region.id);
+        region.id != origin.id
+            && region.history_start() <= local_region.history_start()
+            && link.pause.is_none()
+            && link.max_bytes_per_second.is_none()
+            && shards.iter().all(|(shard, _)| state.may_store(region.id, shard.no))
+    };
+    state.active_regions().filter(is_suitable).map(|region| region.name.clone()).collect()
 }
 
 /// Orders repair sources: the shard's replicas in this region, this region's other nodes, the origin's nodes, and then

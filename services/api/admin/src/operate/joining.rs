@@ -53,7 +53,7 @@ pub(super) async fn list_regions(admin: &Admin) -> Result<v1::ListRegionsRespons
 }
 
 fn region_status(state: &Catalog, region: &RegionRow, overview: &v1::GetWorldResponse) -> v1::RegionStatus {
-    let nodes = state.nodes().filter(|node| node.region == region.id).map(|node| node.id.0).collect();
+    let nodes = state.all_nodes().filter(|node| node.region == region.id).map(|node| node.id.0).collect();
     let mut status = v1::RegionStatus { region: Some(region_row(region)), nodes, ..Default::default() };
     if region.state != RegionState::Joining {
         return status;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use meridian_batch::Producer;
-use meridian_storage::{ChainHash, Frame, FrameHeader, FrameKind};
+use meridian_storage::{ChainHash, DroppedRun, Frame, FrameHeader, FrameKind};
 use meridian_types::{Hlc, LogEpoch, Offset, Partition, Seq, ShardId, StreamId};
 
 use crate::message::LogPoint;
@@ -115,6 +115,31 @@ impl Log {
             }
         }
         Ok(())
+    }
+
+    /// Returns how many of `frames` continue the log, up to and including the last checkpoint that does.
+    pub fn count_through_last_checkpoint<'a>(&self, frames: impl Iterator<Item = &'a Frame>) -> usize {
+        let mut log = Self::new(self.shard, self.tip(), self.next_offsets.clone());
+        let mut count = 0;
+        for (index, frame) in frames.enumerate() {
+            let header = &frame.header;
+            if header.kind != FrameKind::Checkpoint && log.check_next(frame).is_ok() {
+                log.append(header, None);
+                log.mark_applied(header.seq);
+                continue;
+            }
+            let covers_next_frame = (header.seq..=header.last_seq()).contains(&log.tip().point.seq.next());
+            let Some(run) = DroppedRun::from_checkpoint(frame).ok().filter(|_| covers_next_frame) else {
+                break;
+            };
+            let point =
+                LogPoint { seq: header.last_seq(), epoch: header.log_epoch, chain_hash: header.chain_hash };
+            let lane_end_offsets =
+                run.lanes().map(|(stream, partition, lane)| ((stream, partition), lane.end));
+            log.skip_to(LogTip { point, hlc: header.hlc }, lane_end_offsets);
+            count = index + 1;
+        }
+        count
     }
 
     pub fn append(&mut self, header: &FrameHeader, producer: Option<Producer>) {

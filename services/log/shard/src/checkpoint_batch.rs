@@ -1,0 +1,105 @@
+//! Installs several checkpoints, and the frames between them, with one write to the volume.
+//!
+//! A checkpoint replaces only committed frames, so every frame before it is committed too. Those frames can therefore be
+//! applied as soon as they are on this node's disk, as recovery does. An old log has a checkpoint every few frames, and a
+//! replica would otherwise wait for two fsyncs and a majority at each of them.
+
+use std::collections::BTreeMap;
+
+use meridian_storage::index::{FrameEffects, Index, IndexError};
+use meridian_storage::{DroppedRun, Entry, Frame, FrameKind, FrameLocation};
+use meridian_types::{Lane, Offset, Partition, Seq, ShardId, StreamId, Timestamp};
+
+use crate::{ShardTotals, frame_effects};
+
+enum Item {
+    Checkpoint(DroppedRun),
+    Frame(Frame),
+}
+
+/// Consecutive frames of a shard that start and end with a checkpoint.
+pub(crate) struct CheckpointBatch {
+    shard: ShardId,
+    items: Vec<Item>,
+    /// A summary of all items, from which the replica learns where the log and its lanes now end.
+    pub summary: DroppedRun,
+}
+
+impl CheckpointBatch {
+    /// Prepares validated `frames` for a log whose next frame is `next_seq`. Returns `None` unless they start with a
+    /// readable checkpoint.
+    pub fn new<'a>(
+        shard: ShardId,
+        frames: impl Iterator<Item = &'a Frame>,
+        next_seq: Seq,
+        index: &Index,
+    ) -> Option<Self> {
+        let (mut items, mut summary) = (Vec::new(), None::<DroppedRun>);
+        let mut first_offsets: BTreeMap<(StreamId, Partition), Offset> = BTreeMap::new();
+        for frame in frames {
+            let header = &frame.header;
+            if header.kind != FrameKind::Checkpoint {
+                if header.kind == FrameKind::Events {
+                    first_offsets.entry((header.stream, header.partition)).or_insert(header.base_offset);
+                }
+                summary.as_mut()?.add(header, Timestamp(0));
+                items.push(Item::Frame(frame.clone()));
+                continue;
+            }
+            // The checkpoint must not discard events that this replica already stores, even if the sender deleted later
+            // events of the same lane.
+            let retained_start = |stream, partition| {
+                let lane = index.lane(Lane { stream, partition, origin: shard.origin }).ok().flatten();
+                let stored_start =
+                    lane.filter(|lane| lane.start_offset < lane.end).map(|lane| lane.start_offset);
+                stored_start.or_else(|| first_offsets.get(&(stream, partition)).copied())
+            };
+            let first_seq = summary.as_ref().map_or(next_seq, |summary| summary.last_seq().next());
+            let run = DroppedRun::from_checkpoint(frame).ok()?.trim_for_replica(first_seq, retained_start);
+            match &mut summary {
+                Some(summary) => summary.try_append(&run).then_some(())?,
+                None => summary = Some(run.clone()),
+            }
+            items.push(Item::Checkpoint(run));
+        }
+        Some(Self { shard, items, summary: summary? })
+    }
+
+    /// Returns the entries to write to the volume.
+    pub fn entries(&self) -> Vec<Entry> {
+        let frames = self.items.iter().map(|item| match item {
+            Item::Checkpoint(run) => run.to_checkpoint(),
+            Item::Frame(frame) => frame.clone(),
+        });
+        frames.map(Entry::Frame).collect()
+    }
+
+    /// Applies the entries, which are synced at `locations`, to the index, and adds their events to `totals`.
+    pub fn apply(
+        &self,
+        locations: &[FrameLocation],
+        index: &Index,
+        totals: &mut ShardTotals,
+    ) -> Result<(), IndexError> {
+        let mut frames: Vec<FrameEffects> = Vec::new();
+        for (item, &location) in self.items.iter().zip(locations) {
+            let (events, payload_bytes) = match item {
+                Item::Frame(frame) => {
+                    frames.push(frame_effects(frame, location));
+                    if frame.header.kind != FrameKind::Events {
+                        continue;
+                    }
+                    (u64::from(frame.header.events), u64::from(frame.header.payload_len))
+                }
+                Item::Checkpoint(run) => {
+                    index.apply(self.shard, &std::mem::take(&mut frames))?;
+                    let skipped = index.skip_dropped_run(self.shard, run, location)?;
+                    (skipped.events, skipped.skipped_bytes)
+                }
+            };
+            totals.events += events;
+            totals.payload_bytes += payload_bytes;
+        }
+        Ok(())
+    }
+}

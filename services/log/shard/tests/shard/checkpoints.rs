@@ -1,0 +1,92 @@
+//! Tests that a mirror installs alternating checkpoints and frames, also across a restart without its index.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use meridian_shard::ReplicaProgress;
+use meridian_storage::index::MemoryKeyValue;
+use meridian_storage::{ChainHash, DroppedRun, Frame, FrameHeader, FrameKind};
+use meridian_types::{Lane, Offset, Partition, Seq, StreamId, Timestamp};
+
+use crate::node::{MIRROR_SHARD, NodeProcess, SimNode, origin_frames, runtime};
+
+const FRAME_COUNT: u64 = 200;
+
+/// Returns a log in which streams 1 and 2 alternate. Checkpoints replace all of stream 2, and offset 50 of stream 1.
+fn log_with_checkpoints() -> Vec<Frame> {
+    let mut chain_hash = ChainHash::GENESIS;
+    let frames = origin_frames(FRAME_COUNT).into_iter().map(|tick| {
+        let index = tick.header.seq.0 - 1;
+        let (stream, base_offset) = (StreamId(1 + index % 2), Offset(index / 2));
+        let header = FrameHeader { kind: FrameKind::Events, stream, base_offset, events: 1, ..tick.header };
+        let frame = Frame::build(header, chain_hash, Bytes::from_static(b"event"));
+        chain_hash = frame.header.chain_hash;
+        if stream == StreamId(2) || base_offset == Offset(50) {
+            DroppedRun::new(&frame.header, Timestamp(0)).to_checkpoint()
+        } else {
+            frame
+        }
+    });
+    frames.collect()
+}
+
+/// Sends `frames` to the mirror, and waits until `is_done`.
+async fn mirror(
+    process: &NodeProcess,
+    frames: Vec<Frame>,
+    is_done: fn(&ReplicaProgress) -> bool,
+) -> ReplicaProgress {
+    let shard = process.host.get_or_open(MIRROR_SHARD).expect("a mirror");
+    let mut progress_rx = shard.watch_progress();
+    let epoch =
+        progress_rx.wait_for(|progress| progress.leader_epoch.is_some()).await.expect("a task").leader_epoch;
+    assert!(shard.append_mirrored(epoch.expect("it leads"), frames).await);
+    progress_rx.wait_for(is_done).await.expect("a task").clone()
+}
+
+#[test]
+fn installs_alternating_checkpoints_and_frames() {
+    let mut node = SimNode::new(1);
+    for frames in [log_with_checkpoints(), Vec::new()] {
+        let runtime = runtime();
+        let process = runtime.block_on(async {
+            let process = node.start().expect("the disk should work");
+            let progress = mirror(&process, frames, |progress| progress.applied == Seq(FRAME_COUNT)).await;
+            assert_eq!(progress.totals.events, FRAME_COUNT);
+            let reader = process.host.reader();
+            let lane = |stream| Lane {
+                stream: StreamId(stream),
+                partition: Partition(0),
+                origin: MIRROR_SHARD.origin,
+            };
+            let range = |stream| {
+                reader.lane(lane(stream)).expect("an index").map(|lane| (lane.start_offset.0, lane.end.0))
+            };
+            assert_eq!([range(1), range(2)], [Some((0, 100)), Some((100, 100))]);
+            for offset in [Offset(0), Offset(51), Offset(99)] {
+                let frames = reader.lane_frames(lane(1), offset, 1).expect("readable").frames;
+                assert_eq!(frames[0].header.base_offset, offset);
+            }
+            process
+        });
+        drop(runtime);
+        node.shut_down(process);
+        node.kv = Arc::new(MemoryKeyValue::new());
+    }
+}
+
+#[test]
+fn rejects_a_diverged_frame_between_checkpoints() {
+    let mut frames = log_with_checkpoints();
+    frames[10] = Frame::build(frames[10].header, ChainHash::GENESIS, Bytes::from_static(b"other"));
+    let mut node = SimNode::new(2);
+    let runtime = runtime();
+    let process = runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
+        let progress = mirror(&process, frames, |progress| progress.fault.is_some()).await;
+        assert_eq!(progress.appended_seq, Seq(10));
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
+}

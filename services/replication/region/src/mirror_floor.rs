@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use meridian_metadata::CatalogHandle;
-use meridian_metadata::catalog::Catalog;
+use meridian_metadata::catalog::{Catalog, RegionState};
 use meridian_mirror::{DurableMark, DurableMarks};
 use meridian_shard::MirroredSeqLookup;
 use meridian_types::{Origin, RegionName, Seq, ShardId};
@@ -23,20 +23,21 @@ pub fn mirrored_seq_lookup(
 }
 
 /// Returns the seq up to which every other region has durably mirrored a shard. A region that has not reported since
-/// this node started counts as having no frames.
+/// this node started counts as having no frames, unless it is joining: an abandoned join must not block retention.
 fn min_mirrored_seq(state: &Catalog, shard: ShardId, marks: &[(RegionName, DurableMark)]) -> Seq {
     let other_regions = state
         .live_regions()
         .filter(|region| region.id != shard.origin.region && state.may_store(region.id, shard.no));
     let regions_with_nodes = other_regions.filter(|region| !state.remaining_nodes(&region.name).is_empty());
-    let mirrored_seqs = regions_with_nodes.map(|region| {
+    let mirrored_seqs = regions_with_nodes.filter_map(|region| {
         let durable_mark =
             marks.iter().find(|(name, _)| *name == region.name).map(|(_, durable_mark)| *durable_mark);
         // Ignore a report from an earlier incarnation of the mirroring region, because that incarnation's data was
         // lost with its disks.
         let durable_mark = durable_mark
             .filter(|durable_mark| durable_mark.incarnation_and_epoch.0 >= u32::from(region.incarnation.0));
-        durable_mark.map_or(Seq::ZERO, |durable_mark| durable_mark.seq)
+        let unreported_seq = (region.state != RegionState::Joining).then_some(Seq::ZERO);
+        durable_mark.map(|durable_mark| durable_mark.seq).or(unreported_seq)
     });
     mirrored_seqs.min().unwrap_or(Seq(u64::MAX))
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use meridian_sdk::residency::{active_regions, is_stored_in};
 use meridian_sdk::{Client, ClientOptions, Reason, SdkError, v1};
 use meridian_types::{Clock as _, RegionId, StreamId, SystemClock, TenantName};
 
@@ -100,7 +101,12 @@ pub async fn create(
         previous_backup.billing_config.take(),
     ))
     .await?;
-    let mut tenants: BTreeSet<String> = list_user_tenants(client).await?.into_iter().collect();
+    let (mut tenants, mut tenant_regions) =
+        (BTreeSet::new(), std::mem::take(&mut previous_backup.tenant_regions));
+    for tenant in list_user_tenants(client).await? {
+        tenant_regions.insert(tenant.name.clone(), active_regions(&tenant.regions));
+        tenants.insert(tenant.name);
+    }
     let mut listed_streams = Vec::new();
     // Start from the previous backup's share group settings, so that a tenant that these credentials cannot see keeps
     // its settings.
@@ -122,6 +128,15 @@ pub async fn create(
         None => {}
     }
     let listed_stream_ids = listed_streams.iter().map(|(_, _, row)| StreamId(row.id)).collect();
+    for (_, tenant, row) in
+        listed_streams.extract_if(.., |(_, _, row)| !is_stored_in(&row.regions, &topology.region))
+    {
+        omission_messages.push(format!(
+            "{tenant}/{}: the stream is restricted to {}. Back it up to another location, with --region",
+            row.name.unwrap_or_default().stream,
+            active_regions(&row.regions).join(", ")
+        ));
+    }
     let (inaccessible_entries, mut deleted_streams) = classify_unlisted_streams(
         previous_backup.number,
         previous_backup.take_unlisted_streams(&listed_stream_ids),
@@ -151,6 +166,7 @@ pub async fn create(
     }
 
     share_groups.retain(|tenant, groups| tenants.contains(tenant) && !groups.is_empty());
+    tenant_regions.retain(|tenant, regions| tenants.contains(tenant) && !regions.is_empty());
 
     let mut summary = BackupSummary {
         backup_number,
@@ -299,6 +315,7 @@ pub async fn create(
         version: env!("CARGO_PKG_VERSION").to_owned(),
         regions,
         tenants: tenants.into_iter().collect(),
+        tenant_regions,
         access,
         access_as_of,
         terms: billing_terms,
@@ -350,10 +367,9 @@ async fn find_usage_stream(system_client: &Client) -> Result<Option<(v1::Stream,
 }
 
 /// Lists the tenants that a restore creates, which are all except `system`.
-async fn list_user_tenants(client: &Client) -> Result<Vec<String>, BackupError> {
-    let mut tenants: Vec<String> =
-        client.admin().list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
-    tenants.retain(|tenant| *tenant != TenantName::system().as_str());
+async fn list_user_tenants(client: &Client) -> Result<Vec<v1::Tenant>, BackupError> {
+    let mut tenants = client.admin().list_tenants().await?;
+    tenants.retain(|tenant| tenant.name != TenantName::system().as_str());
     Ok(tenants)
 }
 

@@ -61,6 +61,7 @@ fn test_manifest(number: u64, begun_at_ms: u64, streams: &[&StreamEntry]) -> Man
         tenants: vec!["default".into()],
         access: None,
         access_as_of: None,
+        tenant_regions: BTreeMap::new(),
         terms: None,
         share_groups: BTreeMap::new(),
         streams: streams.iter().map(|entry| (*entry).clone()).collect(),
@@ -414,9 +415,9 @@ async fn newer_format_is_rejected_and_not_pruned() {
     let dir = TempDir::new().unwrap();
     let archive = open_archive(&dir).await;
     archive.commit_backup(&test_manifest(1, 1000, &[])).await.unwrap();
-    std::fs::write(dir.path().join("backups/00000002.json"), r#"{"format":2,"parts":[]}"#).unwrap();
+    std::fs::write(dir.path().join("backups/00000002.json"), r#"{"format":3,"parts":[]}"#).unwrap();
     let message = archive.require_backup(None).await.unwrap_err().to_string();
-    assert!(message.contains("format 2") && message.contains("Do not remove the file"), "{message}");
+    assert!(message.contains("format 3") && message.contains("Do not remove the file"), "{message}");
     assert!(plan_prune(&dir_location(&dir), KeepPolicy::default()).await.is_err());
     assert_eq!(archive.require_backup(Some(1)).await.unwrap().number, 1);
 }

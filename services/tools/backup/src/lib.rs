@@ -32,6 +32,7 @@ mod other_regions;
 mod pack;
 mod previous;
 mod prune;
+mod residency;
 mod restore;
 mod s3;
 mod share_groups;

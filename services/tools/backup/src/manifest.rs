@@ -17,10 +17,16 @@ use crate::billing::Terms;
 use crate::pack::{LaneGap, LaneKey, LanePosition, LanePositions};
 use crate::share_groups::ShareGroups;
 
-/// The format version of all written files. Newer versions are rejected.
+/// The format version of all written files, except the manifests that need [`RESTRICTED_FORMAT_VERSION`].
 pub(crate) const FORMAT_VERSION: u32 = 1;
+/// The format version of a manifest with a restricted stream or tenant. Releases before 0.3.0 must reject it, because
+/// they would restore the data to all regions. Newer versions are rejected.
+const RESTRICTED_FORMAT_VERSION: u32 = 2;
 /// The stream of tenant `system` that holds usage and invoices.
 pub(crate) const USAGE_STREAM: &str = "usage";
+
+/// The regions of each restricted tenant.
+pub(crate) type TenantRegions = BTreeMap<String, Vec<String>>;
 
 /// The stored description of one backup.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -35,6 +41,8 @@ pub(crate) struct Manifest {
     pub version: String,
     pub regions: BTreeMap<RegionId, String>,
     pub tenants: Vec<String>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub tenant_regions: TenantRegions,
     /// The service accounts and grants, or `None` if neither this backup nor an earlier one had permission to read
     /// them.
     pub access: Option<AccessControl>,
@@ -293,7 +301,14 @@ impl Manifest {
         let body_json = serde_json::to_string(&body).expect("a manifest serialises to JSON");
         let blake3 = blake3::hash(body_json.as_bytes()).to_hex().to_string();
         let backup = RawValue::from_string(body_json).expect("the text is valid JSON");
-        let file = ManifestFile { format: FORMAT_VERSION, blake3, backup: &backup };
+        let is_restricted = |entry: &StreamEntry| {
+            entry
+                .settings()
+                .is_ok_and(|settings| settings.regions.is_some_and(|regions| !regions.names.is_empty()))
+        };
+        let has_restriction = !self.tenant_regions.is_empty() || self.streams.iter().any(is_restricted);
+        let format = if has_restriction { RESTRICTED_FORMAT_VERSION } else { FORMAT_VERSION };
+        let file = ManifestFile { format, blake3, backup: &backup };
         serde_json::to_vec(&file).expect("a manifest serialises to JSON").into()
     }
 
@@ -302,7 +317,7 @@ impl Manifest {
         let to_damaged_error = |error: serde_json::Error| ManifestError::Damaged(error.to_string());
         // Check the version first, because a newer format may share no other field.
         let FormatHeader { format } = serde_json::from_slice(bytes).map_err(to_damaged_error)?;
-        if format > FORMAT_VERSION {
+        if format > RESTRICTED_FORMAT_VERSION {
             return Err(ManifestError::NewerFormat(format));
         }
         let file: ManifestFile<'_> = serde_json::from_slice(bytes).map_err(to_damaged_error)?;
@@ -320,8 +335,8 @@ impl Manifest {
 /// Returns the error message for a file in a newer format.
 pub(crate) fn newer_format_message(format: u32) -> String {
     format!(
-        "the file has format {format}, but this release supports only formats up to {FORMAT_VERSION}; use the \
-         release that wrote the file, or a later release"
+        "the file has format {format}, but this release supports only formats up to {RESTRICTED_FORMAT_VERSION}; \
+         use the release that wrote the file, or a later release"
     )
 }
 
@@ -364,6 +379,7 @@ mod tests {
             tenants: vec!["default".into()],
             access: Some(AccessControl::default()),
             access_as_of: None,
+            tenant_regions: BTreeMap::new(),
             terms: None,
             share_groups: BTreeMap::new(),
             streams: vec![stream],
@@ -411,10 +427,23 @@ mod tests {
     }
 
     #[test]
+    fn restriction_needs_a_format_that_older_releases_reject() {
+        let tenant_regions = [("shop".to_owned(), vec!["eu".to_owned()])].into();
+        let mut with_stream = manifest();
+        let regions = Some(v1::StreamRegions { names: vec!["eu".to_owned()] });
+        with_stream.streams[0].settings =
+            encode_settings(&v1::StreamSettings { regions, ..Default::default() });
+        for restricted in [Manifest { tenant_regions, ..manifest() }, with_stream] {
+            assert!(restricted.to_bytes().starts_with(br#"{"format":2,"#));
+            assert_eq!(Manifest::from_bytes(&restricted.to_bytes()), Ok(restricted));
+        }
+    }
+
+    #[test]
     fn detects_newer_format_regardless_of_other_fields() {
         let text = String::from_utf8(manifest().to_bytes().to_vec()).unwrap();
-        let newer_format_text = text.replacen("\"format\":1", "\"format\":2", 1);
-        assert_eq!(Manifest::from_bytes(newer_format_text.as_bytes()), Err(ManifestError::NewerFormat(2)));
+        let newer_format_text = text.replacen("\"format\":1", "\"format\":4", 1);
+        assert_eq!(Manifest::from_bytes(newer_format_text.as_bytes()), Err(ManifestError::NewerFormat(4)));
         assert_eq!(Manifest::from_bytes(br#"{"format":3,"parts":[]}"#), Err(ManifestError::NewerFormat(3)));
         assert!(matches!(Manifest::from_bytes(br#"{"format":1}"#), Err(ManifestError::Damaged(_))));
     }

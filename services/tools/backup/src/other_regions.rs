@@ -79,6 +79,7 @@ async fn count_older_events(
         Ok(_) => 0,
         // Give no warning if the stream is deleted or the client lacks permission.
         Err(error) if error.is_not_found() || error.is_permission_denied() => 0,
+        Err(BackupError::Client(error)) if error.allowed_regions().is_some() => 0,
         Err(error) => return Err(error),
     };
     Ok(StreamEventCount { stream: format!("{tenant}/{name}"), events })

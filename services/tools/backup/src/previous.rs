@@ -12,7 +12,7 @@ use meridian_types::StreamId;
 
 use crate::BackupError;
 use crate::billing::Terms;
-use crate::manifest::{AccessControl, Manifest, StreamEntry};
+use crate::manifest::{AccessControl, Manifest, StreamEntry, TenantRegions};
 use crate::share_groups::ShareGroups;
 
 /// The parts of the latest manifest that the next backup needs.
@@ -21,6 +21,7 @@ pub(crate) struct PreviousBackup {
     /// The backup's number, or 0 if there is no backup yet.
     pub number: u64,
     pub tenants: Vec<String>,
+    pub tenant_regions: TenantRegions,
     /// The access control entries, and the number of the backup that read them.
     pub access_and_backup_number: Option<(AccessControl, u64)>,
     /// The organisations, quotas, budgets and rate cards.
@@ -39,6 +40,7 @@ impl PreviousBackup {
         Self {
             number: latest_manifest.number,
             tenants: latest_manifest.tenants,
+            tenant_regions: latest_manifest.tenant_regions,
             access_and_backup_number: latest_manifest.access.map(|access| (access, access_backup_number)),
             billing_config: latest_manifest.terms,
             share_groups: latest_manifest.share_groups,

@@ -19,8 +19,9 @@ use crate::billing::{Terms, TermsBack};
 use crate::create::tenant_client;
 use crate::groups::{ExistingGroupPolicy, GroupRestore, RestoredGroups};
 use crate::key_order::KeyOrderedPublisher;
-use crate::manifest::{Manifest, StreamEntry};
+use crate::manifest::{Manifest, StreamEntry, TenantRegions};
 use crate::merge::{MergedBatches, decode_records};
+use crate::residency::RestoreRegions;
 use crate::size_limit::SizeLimitOverride;
 use crate::usage::{InvoiceHistory, InvoiceNumbers, LastInvoicedMonth};
 use crate::{BackupError, BackupLocation, BackupProgress, Finding, ProgressCallback};
@@ -62,6 +63,7 @@ pub struct RestorePlan {
     pub group_regions: BTreeSet<String>,
     /// Whether conflicting streams are skipped instead of failing the restore.
     pub skips_conflicts: bool,
+    tenants_to_restrict: TenantRegions,
     archive: Archive,
     /// The manifest, filtered to the selected entries.
     manifest: Manifest,
@@ -185,7 +187,8 @@ pub async fn plan_restore(
     let usage_entry = manifest.streams.extract_if(.., |stream_entry| stream_entry.is_usage_stream()).next();
     let is_full_restore =
         options.tenant.is_none() && options.stream.is_none() && !options.restores_only_missing_streams;
-    let is_other_cluster = client.admin().topology().await?.cluster_uuid != manifest.cluster;
+    let topology = client.admin().topology().await?;
+    let is_other_cluster = topology.cluster_uuid != manifest.cluster;
     // Treat a stream that has no events in the backup as missing from the backup, unless the user chose that backup by
     // number.
     let has_stream = |manifest: &Manifest, name: &str| {
@@ -218,6 +221,8 @@ pub async fn plan_restore(
         }
     }
     filter_manifest(&mut manifest, options, location.name())?;
+    let regions =
+        Box::pin(RestoreRegions::read(client, &topology, &manifest.tenant_regions, idle_timeout)).await?;
     let stored_packs = archive.list_packs().await?;
     let mut streams = Vec::with_capacity(manifest.streams.len());
     let mut progress = BackupProgress { total_streams: manifest.streams.len(), ..BackupProgress::default() };
@@ -243,13 +248,18 @@ pub async fn plan_restore(
             (state, restored_end_cursor) = (StreamState::Complete, Some(end));
         }
         let is_emptied = existing_events.deleted_events > 0 && options.stream.is_none();
-        let state =
+        let mut state =
             state.apply_restore_obstacles(is_emptied, archive.find_missing_pack(stream_entry, &stored_packs));
         progress.completed_streams += 1;
-        let settings = stream_entry.settings().map_err(|reason| {
+        let mut settings = stream_entry.settings().map_err(|reason| {
             BackupError::Damaged(format!("cannot read the settings of {}: {reason}", stream_entry.name))
         })?;
         let (tenant, event_count) = (stream_entry.tenant.clone(), stream_entry.events());
+        if matches!(state, StreamState::New | StreamState::Empty | StreamState::Partial(_))
+            && let Err(reason) = regions.place_stream(&tenant, &mut settings, existing_settings.as_ref())
+        {
+            state = StreamState::Conflict(reason);
+        }
         streams.push(StreamPlan {
             tenant,
             name,
@@ -278,6 +288,7 @@ pub async fn plan_restore(
         grant_count: access.map_or(0, |access| access.grants.len()),
         billing_counts: manifest.terms.as_ref().map(Terms::count).unwrap_or_default(),
         skips_conflicts: options.restores_only_missing_streams,
+        tenants_to_restrict: regions.tenants_to_restrict,
         archive,
         manifest,
     })
@@ -302,6 +313,7 @@ fn filter_manifest(
         ));
     }
     manifest.tenants.retain(|tenant| matches_tenant(tenant));
+    manifest.tenant_regions.retain(|tenant, _| matches_tenant(tenant));
     manifest.share_groups.retain(|tenant, _| matches_tenant(tenant));
     if let Some(name) = &options.stream {
         let tenants: Vec<&str> = manifest
@@ -422,7 +434,9 @@ pub async fn restore(
             || billing_tenants.contains(tenant)
             || plan.manifest.share_groups.contains_key(tenant)
             || plan.streams.iter().any(|stream| stream.tenant == *tenant);
-        if is_tenant_needed && !existing_tenants.contains(tenant) {
+        if let Some(regions) = plan.tenants_to_restrict.get(tenant).filter(|_| is_tenant_needed) {
+            Box::pin(admin.create_restricted_tenant(tenant, regions)).await?;
+        } else if is_tenant_needed && !existing_tenants.contains(tenant) {
             admin.create_tenant(tenant).await?;
         }
     }

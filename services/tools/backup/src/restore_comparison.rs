@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use meridian_batch::Event as BatchEvent;
-use meridian_sdk::{ConsumerOptions, Item, StartFrom, v1};
+use meridian_sdk::{ConsumerOptions, Item, SdkError, StartFrom, v1};
 use meridian_types::{Cursor, Lane, Offset, Partition};
 use tokio::time::{Instant, timeout_at};
 
@@ -14,6 +14,7 @@ use super::{
 use crate::merge::{MergedBatches, decode_records};
 use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::pack::LaneKey;
+use crate::residency::wrong_region_message;
 use crate::{BackupError, BackupProgress, ProgressCallback};
 
 /// A target stream's state, settings and existing events.
@@ -58,7 +59,11 @@ impl RestoreTarget<'_> {
         on_progress: ProgressCallback<'_>,
     ) -> Result<(StreamState, ExistingEvents), BackupError> {
         let conflict_result = |reason: String| Ok((StreamState::Conflict(reason), ExistingEvents::default()));
-        let stream_end = self.client.latest(self.name).await?;
+        let stream_end = self.client.latest(self.name).await;
+        if let Some(allowed) = stream_end.as_ref().err().and_then(SdkError::allowed_regions) {
+            return conflict_result(wrong_region_message(&allowed));
+        }
+        let stream_end = stream_end?;
         if stream_end.cursor.lanes().all(|(_, next)| next == Offset::ZERO) {
             return Ok((StreamState::Empty, ExistingEvents::default()));
         }

@@ -1,0 +1,149 @@
+//! Keeps restricted streams and tenants in their regions during a restore.
+//!
+//! A restore never widens a restriction. It drops the regions that the cluster lacks. Only a stream or tenant that the
+//! operator has created with other regions can take the data elsewhere.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use meridian_sdk::residency::active_regions;
+use meridian_sdk::{Client, v1};
+
+use crate::BackupError;
+use crate::create::tenant_client;
+use crate::manifest::TenantRegions;
+
+/// The regions of the target cluster and of its tenants.
+#[derive(Debug, Default)]
+pub(crate) struct RestoreRegions {
+    /// The region through which the events are published.
+    local_region: String,
+    cluster_regions: Vec<String>,
+    backup_tenants: TenantRegions,
+    /// The restrictions that apply in the cluster once `tenants_to_restrict` are restricted.
+    cluster_tenants: TenantRegions,
+    /// The tenants that the restore must create with a restriction, or restrict while they have no streams.
+    pub tenants_to_restrict: TenantRegions,
+}
+
+/// Returns the message for a stream that cannot be restored through this region.
+pub(crate) fn wrong_region_message(allowed: &[impl AsRef<str>]) -> String {
+    let allowed = meridian_types::listed(allowed.iter().map(AsRef::as_ref));
+    format!(
+        "the stream is restricted to {allowed}; restore it with --region and one of these regions, or first create it \
+         with other --regions"
+    )
+}
+
+fn own_regions(settings: &v1::StreamSettings) -> Option<&Vec<String>> {
+    settings.regions.as_ref().map(|regions| &regions.names).filter(|names| !names.is_empty())
+}
+
+impl RestoreRegions {
+    pub async fn read(
+        client: &Client,
+        topology: &v1::GetTopologyResponse,
+        backup_tenants: &TenantRegions,
+        idle_timeout: Duration,
+    ) -> Result<Self, BackupError> {
+        let tenants = client.admin().list_tenants().await?;
+        let mut cluster_tenants: BTreeMap<String, Vec<String>> =
+            tenants.iter().map(|tenant| (tenant.name.clone(), active_regions(&tenant.regions))).collect();
+        let cluster_regions: Vec<String> = topology.nodes.iter().map(|node| node.region.clone()).collect();
+        let mut tenants_to_restrict = TenantRegions::new();
+        for (tenant, regions) in backup_tenants {
+            let can_restrict = match cluster_tenants.get(tenant) {
+                None => true,
+                Some(current) if current.is_empty() => {
+                    tenant_client(client, tenant, idle_timeout)?.admin().list_streams().await?.is_empty()
+                }
+                Some(_) => false,
+            };
+            if can_restrict {
+                let mut available = regions.clone();
+                available.retain(|region| cluster_regions.contains(region));
+                // An empty list would lift the restriction. The cluster rejects the unknown regions instead.
+                let regions = if available.is_empty() { regions.clone() } else { available };
+                tenants_to_restrict.insert(tenant.clone(), regions);
+            }
+        }
+        cluster_tenants.retain(|_, regions| !regions.is_empty());
+        cluster_tenants.extend(tenants_to_restrict.clone());
+        let (local_region, backup_tenants) = (topology.region.clone(), backup_tenants.clone());
+        Ok(Self { local_region, cluster_regions, backup_tenants, cluster_tenants, tenants_to_restrict })
+    }
+
+    /// Adapts the backed-up `settings` of a stream to the cluster. `existing` is the settings of the stream in the
+    /// cluster, if it exists. The error is the reason why the stream cannot be restored here.
+    pub fn place_stream(
+        &self,
+        tenant: &str,
+        settings: &mut v1::StreamSettings,
+        existing: Option<&v1::StreamSettings>,
+    ) -> Result<(), String> {
+        let tenant_regions = self.cluster_tenants.get(tenant);
+        // If the tenant cannot be restricted, each of its streams is.
+        let inherited = self.backup_tenants.get(tenant).filter(|_| tenant_regions.is_none());
+        let required = own_regions(settings).or(inherited).cloned();
+        if let Some(allowed) = tenant_regions.filter(|allowed| !allowed.contains(&self.local_region)) {
+            return Err(wrong_region_message(allowed));
+        }
+        let Some(mut names) = required else { return Ok(()) };
+        match existing {
+            Some(existing) if own_regions(existing).is_some() => Ok(()),
+            Some(_) if tenant_regions.is_some_and(|all| all.iter().all(|region| names.contains(region))) => {
+                Ok(())
+            }
+            Some(_) => Err(format!(
+                "the stream is restricted to {} in the backup, but not in the cluster",
+                names.join(", ")
+            )),
+            None if !names.contains(&self.local_region) => Err(wrong_region_message(&names)),
+            None => {
+                names.retain(|region| tenant_regions.unwrap_or(&self.cluster_regions).contains(region));
+                settings.regions = Some(v1::StreamRegions { names });
+                Ok(())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn names(regions: &str) -> Vec<String> {
+        regions.split_terminator(',').map(str::to_owned).collect()
+    }
+
+    fn settings(regions: &str) -> v1::StreamSettings {
+        v1::StreamSettings {
+            regions: Some(v1::StreamRegions { names: names(regions) }),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn restore_never_widens_a_restriction() {
+        let regions = RestoreRegions {
+            local_region: "eu".to_owned(),
+            cluster_regions: names("us,eu"),
+            backup_tenants: [("lifted".to_owned(), names("eu")), ("shop".to_owned(), names("eu"))].into(),
+            cluster_tenants: [("shop".to_owned(), names("eu")), ("american".to_owned(), names("us"))].into(),
+            ..RestoreRegions::default()
+        };
+        let place = |tenant: &str, in_backup: &str, in_cluster: Option<&str>| {
+            let mut planned = settings(in_backup);
+            let result = regions.place_stream(tenant, &mut planned, in_cluster.map(settings).as_ref());
+            result.ok().map(|()| planned.regions.unwrap().names.join(","))
+        };
+        assert_eq!(place("default", "", None).as_deref(), Some(""));
+        assert_eq!(place("default", "eu,uk", None).as_deref(), Some("eu"), "the cluster has no uk");
+        assert_eq!(place("default", "us", None), None, "events would pass through eu");
+        assert_eq!(place("default", "eu", Some("")), None, "the existing stream is in all regions");
+        assert!(place("default", "uk", Some("eu")).is_some(), "the operator chose other regions");
+        assert_eq!(place("shop", "", None).as_deref(), Some(""), "it follows its tenant");
+        assert_eq!(place("lifted", "", None).as_deref(), Some("eu"));
+        assert_eq!(place("american", "", None), None);
+    }
+}

@@ -10,6 +10,7 @@
 //! trimmed ≤ checkpointed ≤ applied ≤ min(committed, flushed)        max(committed, flushed) ≤ appended (leader)
 //! ```
 
+mod checkpoint_batch;
 pub mod checkpoint_queue;
 mod cleaner;
 mod compaction_throttle;

@@ -11,6 +11,7 @@ use meridian_storage::{ChainHash, FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, F
 use meridian_types::{Hlc, Priority, Seq, ShardId, ShardNo};
 
 use crate::frames::is_contiguous;
+use crate::history::HistoryLimit;
 use crate::protocol::{RejectReason, SourceMark};
 use crate::schedule::FairSchedule;
 
@@ -181,6 +182,7 @@ pub struct Feed {
     reserve_bytes: i64,
     /// The fetch ID of the read in flight that draws on the reserve, if any.
     reserve_read: Option<u64>,
+    history_limit: Option<HistoryLimit>,
 }
 
 impl Default for Feed {
@@ -210,7 +212,14 @@ impl Feed {
             }; 3],
             reserve_bytes: 0,
             reserve_read: None,
+            history_limit: None,
         }
+    }
+
+    /// Makes the feed push checkpoints in place of the events that the mirror's region does not copy.
+    #[must_use]
+    pub fn with_history_limit(self, history_limit: Option<HistoryLimit>) -> Self {
+        Self { history_limit, ..self }
     }
 
     /// Replaces the shards' priorities. Shards that are not listed have normal priority.
@@ -470,6 +479,10 @@ impl Feed {
             Ok(frames) if !frames.is_empty() && are_contiguous(&frames) => {
                 fetch.next_seq = frames.last().map_or(expected_seq, |last| last.header.last_seq().next());
                 fetch.last_pushed_hlc = frames.last().map_or(fetch.last_pushed_hlc, |frame| frame.header.hlc);
+                let frames = match self.history_limit {
+                    Some(limit) => limit.apply(frames),
+                    None => frames,
+                };
                 let pushed_bytes: usize = frames.iter().map(Frame::encoded_len).sum();
                 // The credit may become negative, because a single frame can be larger than the remaining credit.
                 self.credit_bytes =

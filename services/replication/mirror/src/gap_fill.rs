@@ -39,6 +39,10 @@ const MISSING_FRAMES_CACHE_TTL: Duration = Duration::from_secs(10);
 
 /// Decides what this region does about frames that a link's source deleted before this region mirrored them.
 pub trait DroppedFramesHandler: Send + Sync + 'static {
+    /// Whether these deleted frames hold only history that this region, which was added later, does not want. The
+    /// mirror skips such frames without a search or a report.
+    fn is_unwanted_history(&self, shard: ShardId, dropped_run: &DroppedRun) -> bool;
+
     /// Whether any events in this range of deleted frames are worth requesting from other nodes.
     fn are_frames_needed(&self, shard: ShardId, dropped_run: DroppedRun) -> BoxFuture<'_, bool>;
 
@@ -179,7 +183,8 @@ impl GapFiller {
     ) {
         let mut consecutive_frames = Vec::new();
         for frame in frames {
-            if !is_checkpoint(&frame) {
+            let is_unwanted = |run| self.dropped_frames_handler.is_unwanted_history(mirror.id, &run);
+            if !is_checkpoint(&frame) || DroppedRun::from_checkpoint(&frame).is_ok_and(is_unwanted) {
                 consecutive_frames.push(frame);
                 continue;
             }

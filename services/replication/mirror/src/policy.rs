@@ -28,6 +28,9 @@ pub trait LinkPolicy: Send + Sync + 'static {
 
     fn priority(&self, shard: ShardNo) -> Priority;
 
+    /// Returns the other regions from which this region, while it joins, may copy the history of `origin`.
+    fn history_regions(&self, origin: &RegionName) -> Vec<RegionName>;
+
     /// Returns the demand of each other live node of this region for the link from `origin`.
     fn peer_demands(&self, origin: &RegionName) -> Vec<Demand>;
 }

@@ -20,6 +20,7 @@ use v1::link_response::Response as Out;
 
 use crate::compression::Compressor;
 use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
+use crate::history::HistoryLimit;
 use crate::protocol::{RejectReason, SourceMark};
 use crate::{DurableMark, DurableMarks, Feed, FeedEffect, FeedInput, join_frames};
 
@@ -65,6 +66,9 @@ pub trait RegionPeers: Send + Sync + 'static {
 
     /// Whether `region` may store the shard. False if this node does not know the region or the shard.
     fn may_send(&self, region: &RegionName, shard: ShardId) -> bool;
+
+    /// Returns the limit on the history that `region` copies, if it has one.
+    fn history_limit(&self, region: &RegionName) -> Option<HistoryLimit>;
 }
 
 impl PeerServer {
@@ -119,8 +123,8 @@ impl v1::peer_service_server::PeerService for PeerServer {
             shard_host,
             durable_marks: self.durable_marks.clone(),
             region_peers: self.region_peers.clone(),
+            feed: Feed::default().with_history_limit(self.region_peers.history_limit(&peer.identity.region)),
             peer_region: peer.identity.region,
-            feed: Feed::default(),
             shard_watch_tasks: HashMap::new(),
             inbox_sender,
             pending_responses: VecDeque::from([Out::Hello(self.identity.to_hello())]),

@@ -24,6 +24,7 @@ use crate::connections::{ConnectionId, ConnectionsEffect, ConnectionsInput, Cont
 use crate::gap_fill::{GapFillWorkers, GapFiller};
 use crate::hello::{NodeIdentity, PeerValidator};
 use crate::link::{LinkEffect, LinkInput, MirrorState};
+use crate::nearest::find_nearer_source;
 use crate::origin_probe::OriginProbe;
 use crate::policy::{Charge, LinkPolicy, wire_bytes};
 use crate::protocol::{RejectReason, SourceMark};
@@ -128,6 +129,11 @@ impl LinkTask {
     ) {
         let mut tick_timer = tokio::time::interval(TICK_INTERVAL);
         tick_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let relays = self.context.policy.history_regions(&self.context.region);
+        let candidates = self.context.sources.history_candidates(&relays).into_iter();
+        let dials = candidates.map(|node| self.connect(Some(node), Duration::ZERO, CONNECT_TIMEOUT)).collect();
+        let history_source = find_nearer_source(dials, self.context.region.clone()).await;
+        self.context.sources.copy_history_from(history_source);
         let first_source = self.context.sources.next_source();
         let mut pending_main_dial: Option<MainDialFuture> =
             Some(self.connect(first_source, Duration::ZERO, CONNECT_TIMEOUT));
@@ -178,7 +184,7 @@ impl LinkTask {
                         }
                     }
                 }
-                dial_result = async { origin_dial.as_mut().expect("checked by the guard").await }, if origin_dial.is_some() => {
+                dial_result = async { origin_dial.as_mut().expect("checked by the guard").await }, if origin_dial.is_some() && !self.context.sources.is_copying_history() => {
                     origin_dial = None;
                     match dial_result {
                         Ok(session) => {
@@ -435,6 +441,7 @@ impl LinkTask {
             // No frames arrive during a pause, so unrelated reconnects would otherwise add up to a relay.
             self.context.sources.record_progress();
         }
+        self.context.sources.record_status(&status);
         self.context.status.send_replace(status);
         self.context.demand.send_replace(self.context.connections.demand());
     }

@@ -7,6 +7,7 @@ use meridian_mirror::{Demand, LinkPolicy, LinkSettings};
 use meridian_types::{Clock, Priority, RegionName, ShardNo};
 
 use crate::region::Region;
+use crate::sources::history_regions;
 
 /// The [`LinkPolicy`] of a running node.
 pub struct CatalogLinkPolicy {
@@ -36,6 +37,10 @@ impl LinkPolicy for CatalogLinkPolicy {
 
     fn priority(&self, shard: ShardNo) -> Priority {
         self.catalog.state().priority_of(shard)
+    }
+
+    fn history_regions(&self, origin: &RegionName) -> Vec<RegionName> {
+        history_regions(&self.catalog.state(), &self.region.0.identity.region, origin)
     }
 
     fn peer_demands(&self, origin: &RegionName) -> Vec<Demand> {

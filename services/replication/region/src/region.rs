@@ -584,6 +584,10 @@ impl RegionPeers for Region {
     fn may_send(&self, region: &RegionName, shard: ShardId) -> bool {
         self.0.shard_catalog.may_store(region, shard)
     }
+
+    fn history_limit(&self, region: &RegionName) -> Option<meridian_mirror::HistoryLimit> {
+        self.0.shard_catalog.history_limit(region)
+    }
 }
 
 /// The transport for replica messages. The reference is weak, because the region owns the shards, which own this

@@ -510,6 +510,11 @@ impl Replica {
         }
     }
 
+    /// Returns how many of `frames` continue the log, up to and including the last checkpoint that does.
+    pub(crate) fn count_through_last_checkpoint<'a>(&self, frames: impl Iterator<Item = &'a Frame>) -> usize {
+        self.log.count_through_last_checkpoint(frames)
+    }
+
     fn is_all_applied(&self) -> bool {
         self.log_positions.applied == self.log_positions.appended
     }

@@ -1,5 +1,6 @@
 //! Integration tests of shard hosting.
 
+mod checkpoints;
 mod cleaner;
 mod digests;
 mod disk_pressure;

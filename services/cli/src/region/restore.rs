@@ -1,7 +1,7 @@
 //! Implements `meridian region restore`, which restarts a region that lost a majority of its disks as its next
 //! incarnation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
@@ -188,7 +188,10 @@ fn build_plan(
         });
     }
     let founders: Vec<u32> = nodes.iter().filter(|node| !lost_nodes.contains(node)).copied().collect();
-    let shards = (0..row.shards).map(|number| find_longest_replica(topology, row, number, reports)).collect();
+    let set_shards =
+        surviving_set_shards(v1::Origin { region: row.id, incarnation: row.incarnation }, reports);
+    let shard_numbers = (0..row.shards).chain(set_shards);
+    let shards = shard_numbers.map(|number| find_longest_replica(topology, row, number, reports)).collect();
     let past_incarnations = collect_past_shards(topology, row, &founders, reports);
     let unreachable_nodes = topology.nodes.iter().map(|node| node.id).filter(|node| !has_responded(node));
     let missing_counts = estimate_missing_data(region, reports);
@@ -264,6 +267,14 @@ fn find_lost_replica_set<'a, S: Iterator<Item = &'a NodeReport>>(
         .map(<[u32]>::to_vec)
 }
 
+/// Returns the numbers of an origin's shards in shard sets of which any node has frames, in ascending order.
+fn surviving_set_shards(origin: v1::Origin, reports: &[NodeReport]) -> Vec<u32> {
+    let shards = reports.iter().flat_map(|report| &report.shards.shards);
+    let surviving = shards.filter(|shard| shard.origin == Some(origin) && shard.applied > 0);
+    let numbers: BTreeSet<u32> = surviving.map(|shard| shard.number).collect();
+    numbers.range(u32::from(meridian_types::limits::SHARDS)..).copied().collect()
+}
+
 /// Finds the copy of a shard with the most applied frames. Mirrors count too, because applied frames are always
 /// committed.
 fn find_longest_replica(
@@ -310,8 +321,10 @@ fn collect_past_shards(
     });
     ended_origins
         .map(|(origin, shards)| {
+            let set_shards = surviving_set_shards(origin, reports);
+            let numbers: Vec<u32> = (0..shards).chain(set_shards.iter().copied()).collect();
             let applied_seqs_of_node = |reports: &NodeReport| {
-                (0..shards).map(|number| applied_seq_of(reports, origin, number)).collect::<Vec<u64>>()
+                numbers.iter().map(|number| applied_seq_of(reports, origin, *number)).collect::<Vec<u64>>()
             };
             let reports: Vec<(u32, Vec<u64>)> =
                 reports.iter().map(|reports| (reports.shards.node, applied_seqs_of_node(reports))).collect();
@@ -322,7 +335,7 @@ fn collect_past_shards(
                 matching_reports.map(|(_, applied)| applied[index]).max().unwrap_or(0)
             };
             let highest_seq_by_shard: Vec<u64> =
-                (0..shards as usize).map(|index| find_max_applied_seq(index, None)).collect();
+                (0..numbers.len()).map(|index| find_max_applied_seq(index, None)).collect();
             let compute_lag = |applied: &[u64]| {
                 highest_seq_by_shard
                     .iter()
@@ -331,7 +344,7 @@ fn collect_past_shards(
                     .collect::<Vec<u64>>()
             };
             let non_founder_applied_seqs: Vec<u64> =
-                (0..shards as usize).map(|index| find_max_applied_seq(index, Some(false))).collect();
+                (0..numbers.len()).map(|index| find_max_applied_seq(index, Some(false))).collect();
             let is_founder_with_data = |(node, applied): &&(u32, Vec<u64>)| {
                 founders.contains(node) && applied.iter().any(|seq| *seq > 0)
             };
@@ -346,8 +359,7 @@ fn collect_past_shards(
                 holders: past_holders,
                 elsewhere_lacks: non_founder_lag,
                 through: highest_seq_by_shard,
-                // The node that performs the restore adds the shards of shard sets.
-                set_shards: Vec::new(),
+                set_shards,
             }
         })
         .collect()
@@ -535,6 +547,11 @@ mod tests {
             past_incarnations, expected,
             "nothing of what eu writes, nothing of nodes that are of elsewhere or have nothing"
         );
+        let origin = Some(v1::Origin { region: 1, incarnation: 2 });
+        reports[0].shards.shards.push(v1::Shard { origin, number: 1030, applied: 6, ..v1::Shard::default() });
+        let plan = build_plan(&topology, "us", &[2, 1], &reports).unwrap();
+        assert_eq!((&plan.past[1].set_shards[..], &plan.past[1].through[..]), (&[1030][..], &[30, 0, 6][..]));
+        assert_eq!(plan.shards.last().map(|shard| (shard.number, shard.through)), Some((1030, 6)));
     }
 
     #[test]

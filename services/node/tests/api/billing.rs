@@ -606,3 +606,67 @@ async fn rejects_invalid_billing_requests_with_reason() {
         "a token",
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn invoice_and_usage_survive_adding_and_removing_a_region() {
+    let us = TestNode::start_mid_month(|_| {}).await;
+    let caller = Caller(&us, None);
+    let month = caller.start_metering().await;
+    caller.create_tenant("lab").await;
+    caller.put_organisation(organisation("acme", "list", &["default"])).await.unwrap();
+    caller.generate_usage("default").await;
+
+    // A region that is added but not running must not delay an invoice.
+    let mut eu = us.format_node_in("eu");
+    let founders = vec![eu.config.node.id.0];
+    let request = v1::AddRegionRequest { name: "eu".into(), founders, ..Default::default() };
+    us.topology().add_region(request).await.unwrap();
+    us.admit(&eu).await;
+    wait_until("the invoice is sealed", async || caller.seal_invoices_early(&month, "acme").await.is_ok())
+        .await;
+    let assert_replays = async |node: &TestNode| {
+        let mut differences = None;
+        wait_until("the invoice is replayed", async || {
+            let invoice = invoice_by_number("INV-000001");
+            let response = rpc!(Caller(node, None), check_invoice, CheckInvoiceRequest { invoice });
+            differences = response.ok().map(|response| response.differences);
+            differences.is_some()
+        })
+        .await;
+        assert_eq!(differences, Some(vec![]));
+    };
+
+    eu.restart().await;
+    us.wait_for_region_state("eu", v1::RegionState::Active).await;
+    assert_replays(&eu).await;
+    let regions = Some(v1::StreamRegions { names: vec!["eu".into()] });
+    let stream = Some(v1::StreamRef { tenant: "lab".into(), stream: "local".into() });
+    let settings = Some(v1::StreamSettings { regions, ..stream_settings(1) });
+    let request = v1::CreateStreamRequest { stream: stream.clone(), settings, timeout_ms: 0 };
+    eu.streams().create_stream(request).await.unwrap();
+    let publish =
+        v1::PublishRequest { stream: stream.clone(), ..publish_request("", vec![event_with_value("x")]) };
+    wait_until("the event is published", async || {
+        eu.publish(publish.clone()).await.is_ok_and(|results| published_position(&results[0]).is_some())
+    })
+    .await;
+    let is_metered_only_in_eu = async || {
+        let usage =
+            rpc!(caller, get_usage, GetUsageRequest { tenant: "lab".into(), by: vec!["region".into()] });
+        let rows = usage.map(|usage| usage.rows).unwrap_or_default();
+        assert!(rows.iter().all(|row| row.keys == ["eu"]), "{rows:?}");
+        let has_meter = |meter: &str| rows.first().is_some_and(|row| row.counted.contains_key(meter));
+        ["ingress", "storage", "streams"].into_iter().all(has_meter)
+    };
+    wait_until("the restricted stream is metered", async || is_metered_only_in_eu().await).await;
+
+    eu.streams().delete_stream(v1::DeleteStreamRequest { stream, ..Default::default() }).await.unwrap();
+    let removal = v1::RemoveRegionRequest { name: "eu".into(), ..Default::default() };
+    wait_until("the removal starts", async || us.topology().remove_region(removal.clone()).await.is_ok())
+        .await;
+    us.wait_for_region_state("eu", v1::RegionState::Removed).await;
+    assert_replays(&us).await;
+    wait_until("the removed region's usage remains", async || is_metered_only_in_eu().await).await;
+    let regions = rpc!(caller, get_metering, GetMeteringRequest {}).unwrap().regions;
+    assert_eq!(regions.iter().map(|region| region.region.as_str()).collect::<Vec<_>>(), ["us"]);
+}

@@ -42,3 +42,4 @@ mod streams;
 mod subscribe;
 mod support;
 mod traces;
+mod witness;

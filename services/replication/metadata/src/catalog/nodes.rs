@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use meridian_types::NodeId;
+use meridian_types::{NodeId, listed};
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::regions::check_node_id;
@@ -239,10 +239,7 @@ fn check_witness_founder(catalog: &Catalog, node: &NodeRow) -> Result<(), Catalo
     let remedy = match catalog.witness_nodes().find(|other| other.region == witness.id) {
         Some(other) => format!("if node {0} is lost, add the new node with `--replaces {0}`", other.id),
         None if witness.founders.contains(&node.id) => return Ok(()),
-        None => match witness.founders.iter().find(|founder| !catalog.is_removed(**founder)) {
-            Some(founder) => format!("give the node the id {founder}"),
-            None => "this witness was removed, so add another with `meridian region add`".to_owned(),
-        },
+        None => format!("give the node the id {}", listed(&witness.founders)),
     };
     let message =
         format!("cannot add node {} to witness {}: a witness has one node; {remedy}", node.id, witness.name);

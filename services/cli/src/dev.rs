@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_connect::target::Target;
-use meridian_dev::{DevError, DevOptions, Launcher, LocalCluster, NodeError};
+use meridian_dev::{DevOptions, Launcher, LocalCluster, NodeError};
 use meridian_node::config::{LogFormat, LogSection, WanRoundTripTable};
 use meridian_node::{abort_on_panic, log, serve as serve_node};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
@@ -15,15 +15,22 @@ use meridian_types::RegionName;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
+use crate::dev_regions;
+pub use crate::dev_regions::to_failure;
 use crate::node::request_from_config;
 use crate::serve;
 
 /// Maximum time for a newly started cluster to respond.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval at which the cluster looks for added and removed regions.
+const REGION_SYNC_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Arguments for `meridian dev`.
 #[derive(Debug, clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub struct Args {
+    #[command(subcommand)]
+    command: Option<dev_regions::Command>,
     /// Comma-separated region names for a new cluster. Default: us,eu,ap.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     regions: Option<Vec<RegionName>>,
@@ -59,16 +66,10 @@ pub struct Args {
     until_stdin_ends: bool,
 }
 
-/// Chooses the exit code and the message for `error`.
-pub fn to_failure(error: DevError) -> Failure {
-    let exit_code = match &error {
-        DevError::Died { .. } | DevError::NotReady { .. } => Exit::Unreachable,
-        _ => Exit::BadInput,
-    };
-    Failure { exit_code, message: error.to_string() }
-}
-
 pub async fn run(args: Args) -> Outcome {
+    if let Some(command) = args.command {
+        return dev_regions::run(command).await;
+    }
     let shutdown_token = CancellationToken::new();
     Signals::cancel_on_signal(shutdown_token.clone())?;
     if args.until_stdin_ends {
@@ -91,7 +92,7 @@ pub async fn run(args: Args) -> Outcome {
             eprintln!("{event}");
         }
     });
-    let cluster = tokio::select! {
+    let mut cluster = tokio::select! {
         cluster = LocalCluster::start(options, launcher, event_tx) => cluster.map_err(to_failure)?,
         // Dropping the cluster stops in-process nodes. Child processes exit when their stdin closes.
         () = shutdown_token.cancelled() => return Ok(Exit::Interrupted),
@@ -105,7 +106,9 @@ pub async fn run(args: Args) -> Outcome {
         );
     }
     print_summary(&cluster)?;
-    shutdown_token.cancelled().await;
+    while tokio::time::timeout(REGION_SYNC_INTERVAL, shutdown_token.cancelled()).await.is_err() {
+        cluster.sync_regions().await;
+    }
     eprintln!("shutting down");
     cluster.stop().await;
     let _ = printer_task.await;

@@ -11,7 +11,7 @@ This page lists every command and option; `meridian COMMAND --help` prints the s
 progress, warnings and errors to stderr.
 ";
 
-/// A command without subcommands, and its full command path.
+/// A command that runs without a subcommand, and its full command path.
 struct LeafCommand<'a> {
     path: String,
     command: &'a Command,
@@ -40,7 +40,7 @@ pub fn render_page(mut root: Command) -> String {
 fn collect_leaves<'a>(path: &str, command: &'a Command, leaves: &mut Vec<LeafCommand<'a>>) {
     let is_visible = |command: &&Command| !command.is_hide_set() && command.get_name() != "help";
     let mut subcommands = command.get_subcommands().filter(is_visible).peekable();
-    if subcommands.peek().is_none() {
+    if subcommands.peek().is_none() || !command.is_subcommand_required_set() {
         leaves.push(LeafCommand { path: path.to_owned(), command });
     }
     for command in subcommands {

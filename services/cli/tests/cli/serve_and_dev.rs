@@ -179,6 +179,33 @@ fn killed_node_restarts_manually_or_with_respawn() {
 }
 
 #[test]
+fn dev_adds_a_region_whose_link_can_be_paused() {
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = dir.path().join("cluster");
+    let (data, cluster_file) = (data_dir.to_str().unwrap(), data_dir.join("cluster.json"));
+    let error = run_expecting_rejection(&["dev", "add-region", "eu", "--data", data]);
+    assert!(error.contains("no local cluster is running"), "{error}");
+    let _dev_cluster = DevCluster::start(&data_dir, &[]);
+    let error = run_expecting_rejection(&["dev", "add-region", "eu", "--from", "soon", "--data", data]);
+    assert!(error.contains("soon") && !data_dir.join("eu-1").exists(), "{error}");
+    let run = |args: &[&str]| {
+        let output = run_meridian(args);
+        assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let run_on_cluster =
+        |args: &[&str]| run(&[args, &["--cluster", cluster_file.to_str().unwrap()]].concat());
+    run(&["dev", "add-region", "eu", "--data", data]);
+
+    run_on_cluster(&["link", "set", "us", "eu", "--limit", "1MiB", "--compression", "on"]);
+    assert_eq!(
+        run_on_cluster(&["link", "pause", "us", "eu"]),
+        "link us -> eu: paused until resumed, limit 1.0 MiB/s, compression on\n"
+    );
+    wait_until("lag shows the pause", || run_on_cluster(&["lag"]).contains("paused"));
+}
+
+#[test]
 fn dev_stops_cleanly_when_stdin_closes() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(&dir.path().join("world"), &[]);

@@ -101,8 +101,22 @@ impl ClusterFileWriter {
     }
 
     pub(super) fn set_pid(&self, id: NodeId, pid: u32) {
+        self.update(|file| file.set_pid(id, pid));
+    }
+
+    /// Replaces the regions and their nodes. Nodes that remain keep their process IDs.
+    pub(super) fn set_regions(&self, regions: Vec<ClusterRegion>) {
+        self.update(|file| {
+            for node in std::mem::replace(&mut file.regions, regions).iter().flat_map(|region| &region.nodes)
+            {
+                file.set_pid(node.id, node.pid);
+            }
+        });
+    }
+
+    fn update(&self, change: impl FnOnce(&mut ClusterFile)) {
         let mut inner = self.inner.lock();
-        inner.0.set_pid(id, pid);
+        change(&mut inner.0);
         if inner.1
             && let Err(error) = inner.0.write(&self.path)
         {

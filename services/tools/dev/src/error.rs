@@ -30,7 +30,7 @@ pub enum DevError {
     /// The directory contains a cluster with different regions.
     #[error(
         "{} contains a local cluster with regions {existing}, not {requested}: omit --regions to resume that \
-         cluster, or use another --data directory",
+         cluster (`meridian dev add-region` then adds a region), or use another --data directory",
         dir.display()
     )]
     RegionsMismatch { dir: PathBuf, existing: String, requested: String },
@@ -48,6 +48,14 @@ pub enum DevError {
         dir.display()
     )]
     BasePortMismatch { dir: PathBuf, existing: u16, requested: u16 },
+    #[error("no local cluster is running in {}: start it with `meridian dev`, or pass its directory with --data", dir.display())]
+    NotRunning { dir: PathBuf },
+    #[error("region {region} {}; choose another name", if *removed { "was removed, and its name cannot be reused" } else { "already exists" })]
+    RegionExists { region: RegionName, removed: bool },
+    #[error(
+        "cannot add region {region}: a local cluster has at most {MAX_FOUNDERS} nodes; use a smaller --nodes"
+    )]
+    TooManyNodes { region: RegionName },
     /// The port range would extend beyond 65535.
     #[error("--base-port {base} is too high: {} would need ports up to {last}, but the maximum is 65535", counted(*nodes, "node"))]
     BasePortTooHigh {

@@ -12,6 +12,7 @@ mod error;
 mod local_cluster;
 mod plan;
 mod ready;
+mod regions;
 mod security;
 mod supervisor;
 
@@ -29,6 +30,7 @@ pub use cluster_file::{ClusterFile, ClusterNode, ClusterRegion};
 pub use error::DevError;
 pub use local_cluster::LocalCluster;
 pub use plan::{ClusterPlan, PlannedNode, PlannedRegion};
+pub use regions::RegionEditor;
 
 /// Options of `meridian dev`. A `None` field takes its value from the existing cluster, or the default for a new one.
 #[derive(Clone, Debug)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_node::config::NodeConfig;
-use meridian_node::data_dir::is_node_dir;
+use meridian_node::data_dir::{has_removed_marker, is_node_dir};
 use meridian_node::lock::DirLock;
 use meridian_node::owner_key;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -13,14 +13,15 @@ use tokio::task::JoinHandle;
 
 use super::cluster_file::ClusterFileWriter;
 use super::error::io_error;
-use super::plan::PreparedCluster;
+use super::plan::{PreparedCluster, node_configs};
 use super::supervisor::{NodeCommand, NodeSupervisor, SupervisedNodeState, read_log_tail};
 use super::{
-    ClusterFile, ClusterNode, ClusterPlan, ClusterRegion, DevError, DevEvent, DevOptions, Launcher, security,
+    ClusterFile, ClusterNode, ClusterPlan, ClusterRegion, DevError, DevEvent, DevOptions, Launcher,
+    PlannedNode, PlannedRegion, security,
 };
 
-const LOCK_FILE: &str = "dev.lock";
-const CLUSTER_FILE: &str = "cluster.json";
+pub(super) const LOCK_FILE: &str = "dev.lock";
+pub(super) const CLUSTER_FILE: &str = "cluster.json";
 const OWNER_KEY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A running local cluster. Stop it with [`LocalCluster::stop`]. Dropping it also stops the nodes, but does not wait
@@ -31,6 +32,9 @@ pub struct LocalCluster {
     plan: ClusterPlan,
     node_handles: Vec<NodeHandle>,
     cluster_file: Arc<ClusterFileWriter>,
+    options: DevOptions,
+    launcher: Launcher,
+    events: mpsc::UnboundedSender<DevEvent>,
     _lock: DirLock,
 }
 
@@ -82,35 +86,14 @@ impl LocalCluster {
 
         let node_awaiting_owner_key =
             configs.iter().find(|config| plan.secure && owner_key::has_pending_key(config)).cloned();
-        let mut node_handles = Vec::with_capacity(plan.nodes.len());
-        for (node, config) in plan.nodes.iter().zip(configs) {
-            let is_founder = config.is_founder();
-            let (commands, inbox) = mpsc::unbounded_channel();
-            let (state, state_receiver) = watch::channel(SupervisedNodeState::Starting);
-            let supervisor = NodeSupervisor {
-                node: node.clone(),
-                cluster_dir: dir.clone(),
-                config,
-                launcher: launcher.clone(),
-                should_respawn: options.respawn,
-                ready_timeout: options.ready_timeout,
-                cluster_file: Arc::clone(&cluster_file),
-                events: events.clone(),
-                state,
-                commands: inbox,
-                log: None,
-            };
-            node_handles.push(NodeHandle {
-                commands,
-                state: state_receiver,
-                task: tokio::spawn(supervisor.run()),
-                is_founder,
-            });
-        }
-        let cluster = Self { dir, plan, node_handles, cluster_file, _lock: dir_lock };
-        let ready_result = cluster.wait_for_founders(&options).await;
+        let node_handles = Vec::new();
+        let mut cluster =
+            Self { dir, plan, node_handles, cluster_file, options, launcher, events, _lock: dir_lock };
+        let nodes = cluster.plan.nodes.iter().zip(configs);
+        cluster.node_handles = nodes.map(|(node, config)| cluster.supervise(node, config)).collect();
+        let ready_result = cluster.wait_for_founders().await;
         if let (Ok(()), Some(node)) = (&ready_result, node_awaiting_owner_key) {
-            wait_for_owner_key(&node, options.ready_timeout).await;
+            wait_for_owner_key(&node, cluster.options.ready_timeout).await;
         }
         match ready_result.and_then(|()| cluster.cluster_file.publish()) {
             Ok(()) => Ok(cluster),
@@ -121,11 +104,86 @@ impl LocalCluster {
         }
     }
 
-    async fn wait_for_founders(&self, options: &DevOptions) -> Result<(), DevError> {
+    /// Starts a node.
+    fn supervise(&self, node: &PlannedNode, config: NodeConfig) -> NodeHandle {
+        let is_founder = config.is_founder() || self.plan.is_in_added_region(node);
+        let (commands, inbox) = mpsc::unbounded_channel();
+        let (state, state_receiver) = watch::channel(SupervisedNodeState::Starting);
+        let supervisor = NodeSupervisor {
+            node: node.clone(),
+            cluster_dir: self.dir.clone(),
+            config,
+            launcher: self.launcher.clone(),
+            should_respawn: self.options.respawn,
+            ready_timeout: self.options.ready_timeout,
+            cluster_file: Arc::clone(&self.cluster_file),
+            events: self.events.clone(),
+            state,
+            commands: inbox,
+            log: None,
+        };
+        NodeHandle { commands, state: state_receiver, task: tokio::spawn(supervisor.run()), is_founder }
+    }
+
+    /// Starts the nodes of the regions that another process has added to `dev.json`, and stops those of
+    /// removed regions. Call it periodically.
+    pub async fn sync_regions(&mut self) {
+        // The nodes report a directory that has become unreadable.
+        let Ok(Some(saved_plan)) = ClusterPlan::load(&self.dir) else { return };
+        for saved_region in &saved_plan.regions {
+            match self.plan.regions.iter().position(|region| region.name == saved_region.name) {
+                None => self.start_region(saved_region, &saved_plan),
+                Some(index) if self.plan.regions[index].removed => {}
+                Some(index) if saved_region.removed || self.has_only_removed_nodes(saved_region) => {
+                    self.plan.regions[index].removed = true;
+                    let nodes = self.plan.nodes.iter().zip(&self.node_handles);
+                    let nodes = nodes.filter(|(node, _)| node.region == saved_region.name);
+                    stop_nodes(nodes.map(|(_, handle)| handle).collect()).await;
+                    self.cluster_file.set_regions(build_cluster_file(&self.plan, &self.dir).regions);
+                }
+                Some(_) => {}
+            }
+        }
+    }
+
+    fn start_region(&mut self, region: &PlannedRegion, saved_plan: &ClusterPlan) {
+        self.plan.regions.push(region.clone());
+        let mut new_nodes = Vec::new();
+        // The nodes of an interrupted attempt may already be running as manually added nodes.
+        for node in saved_plan.nodes_in(&region.name).filter(|node| !self.plan.nodes.contains(node)) {
+            match NodeConfig::load(&node.config_file(&self.dir)) {
+                Ok(config) => new_nodes.push((node, config)),
+                Err(error) => {
+                    let _ = self
+                        .events
+                        .send(DevEvent::Died { node: node.name.clone(), reason: error.to_string() });
+                }
+            }
+        }
+        self.plan.nodes.extend(new_nodes.iter().map(|(node, _)| PlannedNode::clone(node)));
+        self.cluster_file.set_regions(build_cluster_file(&self.plan, &self.dir).regions);
+        for (node, config) in new_nodes {
+            let handle = self.supervise(node, config);
+            self.node_handles.push(handle);
+        }
+    }
+
+    /// Whether the cluster has removed all nodes of a region, as `meridian region remove` does.
+    fn has_only_removed_nodes(&self, region: &PlannedRegion) -> bool {
+        let nodes = self.plan.nodes.iter().zip(&self.node_handles);
+        let is_removed = |config: &NodeConfig| has_removed_marker(&config.data_dir());
+        nodes
+            .filter(|(node, _)| node.region == region.name)
+            .all(|(_, handle)| *handle.state.borrow() == SupervisedNodeState::Removed)
+            // The user may have started replacement nodes by hand.
+            && node_configs(&self.dir).iter().all(|(_, config)| config.node.region != region.name || is_removed(config))
+    }
+
+    async fn wait_for_founders(&self) -> Result<(), DevError> {
         for (node, handle) in self.plan.nodes.iter().zip(&self.node_handles) {
             // Wait only for founders, because a manually added node may need the running cluster to admit it first.
             if handle.is_founder {
-                self.wait_ready(&node.name, options.ready_timeout).await?;
+                self.wait_ready(&node.name, self.options.ready_timeout).await?;
             }
         }
         Ok(())
@@ -192,16 +250,7 @@ impl LocalCluster {
 
     /// Stops all nodes. Each may drain for 10 s before it is killed.
     pub async fn stop(self) {
-        let mut stop_reply_receivers = Vec::new();
-        for handle in &self.node_handles {
-            let (reply, stop_reply) = oneshot::channel();
-            if handle.commands.send(NodeCommand::Stop(reply)).is_ok() {
-                stop_reply_receivers.push(stop_reply);
-            }
-        }
-        for stop_reply in stop_reply_receivers {
-            let _ = stop_reply.await;
-        }
+        stop_nodes(self.node_handles.iter().collect()).await;
         for handle in self.node_handles {
             let _ = handle.task.await;
         }
@@ -224,6 +273,20 @@ impl LocalCluster {
     }
 }
 
+/// Stops the nodes concurrently, and waits until they have exited.
+async fn stop_nodes(handles: Vec<&NodeHandle>) {
+    let mut stop_reply_receivers = Vec::new();
+    for handle in handles {
+        let (reply, stop_reply) = oneshot::channel();
+        if handle.commands.send(NodeCommand::Stop(reply)).is_ok() {
+            stop_reply_receivers.push(stop_reply);
+        }
+    }
+    for stop_reply in stop_reply_receivers {
+        let _ = stop_reply.await;
+    }
+}
+
 /// Waits until the catalog has registered the owner key, which the user's first command needs.
 async fn wait_for_owner_key(node: &NodeConfig, timeout: Duration) {
     let wait_for_registration = async {
@@ -236,7 +299,10 @@ async fn wait_for_owner_key(node: &NodeConfig, timeout: Duration) {
 }
 
 fn build_cluster_file(plan: &ClusterPlan, dir: &Path) -> ClusterFile {
-    let regions = plan.regions.iter().map(|region| ClusterRegion {
+    // A witness serves no clients.
+    let regions = plan.regions.iter().filter(|region| !region.removed && !region.witness);
+    let regions = regions.filter(|region| plan.nodes_in(&region.name).next().is_some());
+    let regions = regions.map(|region| ClusterRegion {
         name: region.name.clone(),
         nodes: plan
             .nodes_in(&region.name)

@@ -58,6 +58,13 @@ pub struct PlannedRegion {
     pub id: RegionId,
     pub name: RegionName,
     pub shards: u16,
+    /// Whether the region was added after the cluster was bootstrapped. No `[cluster]` section lists such a region.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub added: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub witness: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removed: bool,
 }
 
 /// The planned identity and ports of one node of a development cluster.
@@ -77,6 +84,18 @@ pub struct PlannedNode {
 }
 
 impl PlannedNode {
+    pub(super) fn from_config(name: String, config: &NodeConfig) -> Self {
+        Self {
+            id: config.node.id,
+            name,
+            region: config.node.region.clone(),
+            client_port: config.listen.client.port(),
+            peer_port: config.listen.peer.port(),
+            admin_port: config.listen.admin.port(),
+            kafka_port: config.listen.kafka.map(|address| address.port()),
+        }
+    }
+
     pub fn admin_url(&self) -> String {
         loopback_url(self.admin_port)
     }
@@ -98,7 +117,7 @@ impl PlannedNode {
         self.kafka_port.map(|port| format!("127.0.0.1:{port}"))
     }
 
-    fn ports(&self) -> Vec<(&'static str, u16)> {
+    pub(super) fn ports(&self) -> Vec<(&'static str, u16)> {
         let required_ports =
             [("client", self.client_port), ("peer", self.peer_port), ("admin", self.admin_port)];
         required_ports.into_iter().chain(self.kafka_port.map(|port| ("kafka", port))).collect()
@@ -115,16 +134,9 @@ impl ClusterPlan {
     /// # Errors
     /// The options are invalid or conflict with the existing cluster.
     pub(super) fn load_or_create(options: &DevOptions) -> Result<Self, DevError> {
-        let file = options.cluster_dir.join(FILE);
-        let mut plan = match std::fs::read(&file) {
-            Ok(text) => {
-                let plan: Self = serde_json::from_slice(&text)
-                    .map_err(|error| DevError::Plan { file: file.clone(), reason: error.to_string() })?;
-                plan.check_matches_options(options)?;
-                plan
-            }
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Self::new(options)?,
-            Err(error) => return Err(io_error(&file)(error)),
+        let mut plan = match Self::load(&options.cluster_dir)? {
+            Some(plan) => plan.check_matches_options(options).map(|()| plan)?,
+            None => Self::new(options)?,
         };
         if let Some(wan) = &options.wan_round_trips {
             plan.wan.clone_from(wan);
@@ -133,9 +145,34 @@ impl ClusterPlan {
         if options.enable_kafka {
             plan.assign_kafka_ports(options.base_port)?;
         }
-        let regions: Vec<_> = plan.regions.iter().map(|r| r.name.clone()).collect();
+        let regions: Vec<_> = plan.founding_regions().map(|r| r.name.clone()).collect();
         plan.wan.resolve_round_trips(&regions)?;
         Ok(plan)
+    }
+
+    /// Reads `dev.json`. Returns `None` if it does not exist.
+    pub(super) fn load(cluster_dir: &Path) -> Result<Option<Self>, DevError> {
+        let file = cluster_dir.join(FILE);
+        match std::fs::read(&file) {
+            Ok(text) => serde_json::from_slice(&text)
+                .map(Some)
+                .map_err(|error| DevError::Plan { file, reason: error.to_string() }),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(io_error(&file)(error)),
+        }
+    }
+
+    pub(super) fn region(&self, name: &RegionName) -> Option<&PlannedRegion> {
+        self.regions.iter().find(|region| region.name == *name)
+    }
+
+    /// The regions with which the cluster was bootstrapped, including removed ones.
+    fn founding_regions(&self) -> impl Iterator<Item = &PlannedRegion> {
+        self.regions.iter().filter(|region| !region.added)
+    }
+
+    pub(super) fn is_in_added_region(&self, node: &PlannedNode) -> bool {
+        self.region(&node.region).is_some_and(|region| region.added)
     }
 
     fn new(options: &DevOptions) -> Result<Self, DevError> {
@@ -183,7 +220,14 @@ impl ClusterPlan {
                     kafka_port: None,
                 });
             }
-            plan.regions.push(PlannedRegion { id: RegionId(region), name, shards: DEFAULT_SHARDS });
+            plan.regions.push(PlannedRegion {
+                id: RegionId(region),
+                name,
+                shards: DEFAULT_SHARDS,
+                added: false,
+                witness: false,
+                removed: false,
+            });
         }
         Ok(plan)
     }
@@ -223,10 +267,13 @@ impl ClusterPlan {
         let join_names = |names: &mut dyn Iterator<Item = &RegionName>| {
             names.map(RegionName::as_str).collect::<Vec<_>>().join(",")
         };
-        let existing_region_names = join_names(&mut self.regions.iter().map(|r| &r.name));
+        let existing_region_names =
+            join_names(&mut self.regions.iter().filter(|r| !r.removed && !r.witness).map(|r| &r.name));
+        // The command that created the cluster also resumes it.
+        let founding_region_names = join_names(&mut self.founding_regions().map(|r| &r.name));
         if let Some(requested_regions) = &options.regions {
             let requested_regions = join_names(&mut requested_regions.iter());
-            if requested_regions != existing_region_names {
+            if requested_regions != existing_region_names && requested_regions != founding_region_names {
                 return Err(DevError::RegionsMismatch {
                     dir: options.cluster_dir.clone(),
                     existing: existing_region_names,
@@ -235,7 +282,7 @@ impl ClusterPlan {
             }
         }
         if let Some(requested_nodes) = options.nodes_per_region {
-            for PlannedRegion { name, .. } in &self.regions {
+            for PlannedRegion { name, .. } in self.founding_regions() {
                 let existing_nodes = self.nodes_in(name).count();
                 if existing_nodes != requested_nodes as usize {
                     let (dir, region) = (options.cluster_dir.clone(), name.clone());
@@ -281,7 +328,10 @@ impl ClusterPlan {
     /// Fails if a node's configuration was edited and no longer matches the plan, or if a data directory that was
     /// formatted earlier is missing.
     pub(super) fn prepare(mut self, cluster_dir: &Path) -> Result<PreparedCluster, DevError> {
-        let is_removed = |node: &PlannedNode| data_dir::has_removed_marker(&node.dir(cluster_dir));
+        let is_removed = |node: &PlannedNode| {
+            data_dir::has_removed_marker(&node.dir(cluster_dir))
+                || self.region(&node.region).is_some_and(|region| region.removed)
+        };
         let mut active_plan = Self {
             nodes: self.nodes.iter().filter(|node| !is_removed(node)).cloned().collect(),
             ..self.clone()
@@ -296,16 +346,7 @@ impl ClusterPlan {
             .map(|node| self.write_node_config(node, cluster_dir))
             .collect::<Result<Vec<_>, _>>()?;
         if !self.formatted {
-            for config in &configs {
-                if !data_dir::is_formatted(config)? {
-                    // Format without authentication, so that nodes do not each create an owner key. The cluster has
-                    // one shared owner key.
-                    data_dir::format_data_dir(&NodeConfig {
-                        auth: AuthSection::default(),
-                        ..config.clone()
-                    })?;
-                }
-            }
+            configs.iter().try_for_each(format_if_new)?;
         }
         let recreated_ca_path = if self.secure {
             security::provision_credentials(cluster_dir, &configs, !self.formatted)?
@@ -328,30 +369,19 @@ impl ClusterPlan {
 
     /// Finds manually added nodes whose directories are in `cluster_dir`. Nodes that are already running are skipped.
     fn find_added_nodes(&self, cluster_dir: &Path) -> Vec<(PlannedNode, NodeConfig)> {
-        let Ok(entries) = std::fs::read_dir(cluster_dir) else { return Vec::new() };
-        let mut names: Vec<String> =
-            entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
-        names.sort();
         let is_planned = |name: &String| self.nodes.iter().any(|node| node.name == *name);
-        let added_nodes = names.into_iter().filter(|name| !is_planned(name)).filter_map(|name| {
-            let config = NodeConfig::load(&cluster_dir.join(&name).join("node.toml")).ok()?;
-            let node = PlannedNode {
-                id: config.node.id,
-                region: config.node.region.clone(),
-                client_port: config.listen.client.port(),
-                peer_port: config.listen.peer.port(),
-                admin_port: config.listen.admin.port(),
-                kafka_port: config.listen.kafka.map(|address| address.port()),
-                name,
-            };
-            let is_new_member =
-                config.cluster.uuid == self.cluster && !self.nodes.iter().any(|other| other.id == node.id);
+        let unplanned_configs = node_configs(cluster_dir).into_iter().filter(|(name, _)| !is_planned(name));
+        let added_nodes = unplanned_configs.filter_map(|(name, config)| {
+            let node = PlannedNode::from_config(name, &config);
+            let is_new_member = config.cluster.uuid == self.cluster
+                && !self.nodes.iter().any(|other| other.id == node.id)
+                && !self.region(&node.region).is_some_and(|region| region.removed);
             (is_new_member && data_dir::is_formatted(&config).unwrap_or(false)).then_some((node, config))
         });
         added_nodes.collect()
     }
 
-    fn save(&self, cluster_dir: &Path) -> Result<(), DevError> {
+    pub(super) fn save(&self, cluster_dir: &Path) -> Result<(), DevError> {
         let file = cluster_dir.join(FILE);
         let json_bytes = serde_json::to_vec_pretty(self).map_err(|e| io_error(&file)(e.into()))?;
         replace_atomically(&file, &json_bytes, ReadAccess::SystemDefault).map_err(io_error(&file))
@@ -359,7 +389,11 @@ impl ClusterPlan {
 
     /// Writes a node's `node.toml` if it is missing. Otherwise keeps the file, and updates its WAN, TLS and Kafka
     /// settings.
-    fn write_node_config(&self, node: &PlannedNode, cluster_dir: &Path) -> Result<NodeConfig, DevError> {
+    pub(super) fn write_node_config(
+        &self,
+        node: &PlannedNode,
+        cluster_dir: &Path,
+    ) -> Result<NodeConfig, DevError> {
         let file = node.config_file(cluster_dir);
         let dir = node.dir(cluster_dir);
         std::fs::create_dir_all(&dir).map_err(io_error(&dir))?;
@@ -401,6 +435,9 @@ impl ClusterPlan {
         if self.secure && config.tls == TlsSection::default() {
             (config.tls, config.auth, config.cluster) =
                 (planned_config.tls, planned_config.auth, planned_config.cluster);
+            if self.is_in_added_region(node) {
+                config.node.advertise_client = planned_config.node.advertise_client;
+            }
         }
         if config != original_config {
             config.validate()?;
@@ -427,16 +464,17 @@ impl ClusterPlan {
 
     fn build_config(&self, node: &PlannedNode, file: &Path) -> NodeConfig {
         let loopback_addr = |port: u16| std::net::SocketAddr::from(([127, 0, 0, 1], port));
-        let regions = self.regions.iter();
-        let nodes = self.nodes.iter();
+        let regions = self.founding_regions();
+        let nodes = self.nodes.iter().filter(|node| !self.is_in_added_region(node));
+        let is_added = self.is_in_added_region(node);
         let (limits, storage, runtime) = self.resource_settings();
         NodeConfig {
             node: NodeSection {
                 id: node.id,
                 region: node.region.clone(),
                 data: ".".into(),
-                advertise_peer: None,
-                advertise_client: None,
+                advertise_peer: is_added.then(|| loopback_url(node.peer_port)),
+                advertise_client: is_added.then(|| self.endpoint(node)),
                 advertise_kafka: None,
             },
             cluster: ClusterSection {
@@ -495,6 +533,28 @@ impl ClusterPlan {
         }
         Ok(())
     }
+}
+
+/// Returns the name and the configuration of each node directory in `cluster_dir`, ordered by name.
+pub(super) fn node_configs(cluster_dir: &Path) -> Vec<(String, NodeConfig)> {
+    let Ok(entries) = std::fs::read_dir(cluster_dir) else { return Vec::new() };
+    let mut names: Vec<String> =
+        entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok()).collect();
+    names.sort();
+    let load = |name: String| {
+        let config = NodeConfig::load(&cluster_dir.join(&name).join("node.toml")).ok()?;
+        Some((name, config))
+    };
+    names.into_iter().filter_map(load).collect()
+}
+
+pub(super) fn format_if_new(config: &NodeConfig) -> Result<(), DevError> {
+    if !data_dir::is_formatted(config)? {
+        // Format without authentication, so that nodes do not each create an owner key. The cluster has one shared
+        // owner key.
+        data_dir::format_data_dir(&NodeConfig { auth: AuthSection::default(), ..config.clone() })?;
+    }
+    Ok(())
 }
 
 fn write_config(config: &NodeConfig) -> Result<(), DevError> {

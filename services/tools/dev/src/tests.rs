@@ -282,6 +282,50 @@ async fn rejects_single_node_data_directory() {
 }
 
 #[tokio::test]
+async fn added_and_removed_regions_persist() {
+    const TIMEOUT: Duration = Duration::from_secs(20);
+    let dir = tempfile::tempdir().unwrap();
+    let options = || DevOptions { regions: region_names(&["us", "eu"]), ..test_options(dir.path()) };
+    let [eu, sa] = ["eu", "sa"].map(|name| RegionName::new(name).unwrap());
+    let listed_nodes = |cluster: &LocalCluster| -> Vec<(String, u32)> {
+        let regions = ClusterFile::read(cluster.cluster_file_path()).unwrap().regions;
+        regions.into_iter().flat_map(|region| region.nodes).map(|node| (node.name, node.id.0)).collect()
+    };
+    let expected_nodes = [("us-1".to_owned(), 1), ("sa-1".to_owned(), 3)];
+    assert!(matches!(RegionEditor::open(dir.path()), Err(DevError::NotRunning { .. })));
+    let (mut cluster, _events) = start_cluster(options(), in_process_launcher()).await.unwrap();
+
+    // A second attempt reuses the node of an interrupted one.
+    let files = RegionEditor::open(dir.path()).unwrap().prepare_region(&sa, None, false).unwrap();
+    let mut editor = RegionEditor::open(dir.path()).unwrap();
+    assert_eq!(editor.prepare_region(&sa, None, false).unwrap(), files);
+    let config = NodeConfig::load(&files[0]).unwrap();
+    assert_eq!(config.cluster, NodeConfig::load(&dir.path().join("us-1/node.toml")).unwrap().cluster);
+    let edit = async {
+        editor.start_region(&sa, TIMEOUT).await.unwrap();
+        editor.stop_region(&eu, TIMEOUT).await.unwrap();
+    };
+    let follow_edits = async {
+        loop {
+            cluster.sync_regions().await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::select! {
+        () = edit => {}
+        () = follow_edits => {}
+    }
+    assert!(editor.prepare_region(&eu, None, false).unwrap_err().to_string().contains("was removed"));
+    assert_eq!(listed_nodes(&cluster), expected_nodes);
+    cluster.stop().await;
+
+    let (cluster, _events) = start_cluster(options(), in_process_launcher()).await.unwrap();
+    assert_eq!(listed_nodes(&cluster), expected_nodes);
+    assert_eq!(cluster.plan().nodes.len(), 2);
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn resumes_after_node_replacement() {
     let dir = tempfile::tempdir().unwrap();
     let make_dev_options = || DevOptions {

@@ -182,10 +182,7 @@ impl TestCluster {
             .unwrap_or_else(|error| panic!("cannot start {}: {error}", binary.display()));
         let path = dir.path().join("cluster.json");
         let deadline = Instant::now() + READY_TIMEOUT;
-        let file: ClusterFile = loop {
-            if let Ok(text) = std::fs::read(&path) {
-                break serde_json::from_slice(&text).expect("cluster.json is written atomically");
-            }
+        while !path.exists() {
             let exit_status = dev_process.try_wait().ok().flatten();
             if exit_status.is_some() || Instant::now() > deadline {
                 let _ = dev_process.kill();
@@ -195,26 +192,52 @@ impl TestCluster {
                 panic!("the cluster in {} did not start ({exit_status:?}):\n{log_text}", kept_dir.display());
             }
             std::thread::sleep(Duration::from_millis(20));
-        };
-        let region_names = file.regions.iter().map(|region| region.name.clone()).collect();
-        let nodes = file.regions.into_iter().flat_map(|region| {
-            let is_single_node = region.nodes.len() == 1;
-            region.nodes.into_iter().map(move |node| {
-                let region = region.name.clone();
-                let name = if is_single_node { region.clone() } else { node.name };
-                let ClusterNode { id, endpoint, admin: admin_url, pid, dir, .. } = node;
-                (name, Node { id, region, endpoint, admin_url, dir, pid: Some(pid), child: None })
-            })
-        });
-        Self {
+        }
+        let mut cluster = Self {
             dir,
             dev_process,
-            nodes: nodes.collect(),
-            region_names,
+            nodes: BTreeMap::new(),
+            region_names: Vec::new(),
             default_environment,
             node_environments: BTreeMap::new(),
             _lock: lock,
+        };
+        cluster.reload_regions();
+        cluster
+    }
+
+    /// Reads `cluster.json` again after regions were added or removed, and kills the remaining nodes of removed regions.
+    ///
+    /// # Panics
+    /// The file cannot be read.
+    pub fn reload_regions(&mut self) {
+        let text = std::fs::read(self.path("cluster.json")).expect("cluster.json is readable");
+        let file: ClusterFile = serde_json::from_slice(&text).expect("cluster.json is written atomically");
+        let region_names = file.regions.iter().map(|region| region.name.clone()).collect();
+        let known_regions = std::mem::replace(&mut self.region_names, region_names);
+        for region in file.regions.into_iter().filter(|region| !known_regions.contains(&region.name)) {
+            let is_single_node = region.nodes.len() == 1;
+            for ClusterNode { id, name, endpoint, admin: admin_url, pid, dir } in region.nodes {
+                let region = region.name.clone();
+                let name = if is_single_node { region.clone() } else { name };
+                let node = Node { id, region, endpoint, admin_url, dir, pid: Some(pid), child: None };
+                self.nodes.insert(name, node);
+            }
         }
+        for name in self.node_names() {
+            let region = &self.node(&name).region;
+            if known_regions.contains(region) && !self.region_names.contains(region) {
+                self.kill9(&name);
+                self.nodes.remove(&name);
+            }
+        }
+    }
+
+    /// Starts `meridian dev ARGUMENTS --data …` in the background.
+    pub fn spawn_dev_command(&self, arguments: &[&str]) -> RunningCommand {
+        let mut command = Command::new(meridian_binary_path());
+        command.arg("dev").args(arguments).arg("--data").arg(self.dir.path());
+        RunningCommand::start(command)
     }
 
     /// Creates the directory and configuration of a new node, without formatting or starting it. Returns its name.

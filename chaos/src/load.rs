@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use meridian_sdk::{Client, ClientOptions, Event, PublisherOptions};
+use meridian_sdk::{Client, ClientOptions, Event, Failover, PublisherOptions};
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -43,20 +43,39 @@ impl LoadGenerator {
         events_per_sec: u32,
         events: impl Iterator<Item = (String, Event)> + Send + 'static,
     ) -> Self {
+        Self::start_with_failover(runtime, vec![cluster.endpoints(region)], stream, events_per_sec, events)
+    }
+
+    /// Like [`LoadGenerator::start`], for the endpoints of several regions. The publisher starts in the first region, and
+    /// moves on when that region is removed. It waits for a region that is merely down.
+    pub fn start_with_failover(
+        runtime: &Runtime,
+        endpoints_by_region: Vec<Vec<String>>,
+        stream: &str,
+        events_per_sec: u32,
+        events: impl Iterator<Item = (String, Event)> + Send + 'static,
+    ) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let (ack_sender, last_acked_sent_at) = watch::channel(None);
-        let (endpoints, stream, stop_flag) =
-            (cluster.endpoints(region), stream.to_owned(), Arc::clone(&stop));
+        let (stream, stop_flag) = (stream.to_owned(), Arc::clone(&stop));
         let task = runtime.spawn(async move {
             let options = ClientOptions { retry_for: PROGRESS_TIMEOUT, ..ClientOptions::default() };
-            let client = Client::connect(endpoints, options).expect("endpoints");
+            let connect = |endpoints| Client::connect(endpoints, options.clone()).expect("endpoints");
+            let mut clients: Vec<Client> = endpoints_by_region.into_iter().map(connect).collect();
+            let client = clients.remove(0);
             let options = PublisherOptions {
                 // Use small batches, so that many are in flight when a node dies.
                 batch_bytes: 4096,
                 progress_timeout: PROGRESS_TIMEOUT,
                 ..PublisherOptions::default()
             };
-            let publisher = client.publisher(&stream, options).await.expect("the stream exists");
+            let publisher = if clients.is_empty() {
+                client.publisher(&stream, options).await
+            } else {
+                let failover = Failover::to(clients).after(PROGRESS_TIMEOUT);
+                client.failover_publisher(&stream, options, failover).await
+            };
+            let publisher = publisher.expect("the stream exists");
             let (delivery_sender, mut deliveries) = mpsc::unbounded_channel();
             let collector = tokio::spawn(async move {
                 let mut acked_events = Vec::new();

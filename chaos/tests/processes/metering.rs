@@ -11,7 +11,7 @@ use meridian_sdk::{Admin, Client, ClientOptions, ConsumerOptions, Item, Reason, 
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-const STREAM: &str = "orders";
+pub const STREAM: &str = "orders";
 const PARTITIONS: u32 = 4;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const METERING_WINDOW: Duration = Duration::from_secs(1);
@@ -35,13 +35,13 @@ price = 0.25
 "#;
 
 /// The month that the tests bill, and its end in Unix seconds.
-const BILLING_MONTH_AND_END: (&str, i64) = ("2026-06", 1_782_864_000);
+pub const BILLING_MONTH_AND_END: (&str, i64) = ("2026-06", 1_782_864_000);
 /// 2026-06-15T12:00:00Z: no day or month ends during a test that starts then.
 const MID_MONTH_UNIX_SECS: i64 = 1_781_524_800;
 const TEN_YEARS_SECS: i64 = 3652 * 24 * 3600;
 
 /// A fake wall clock for all nodes of a cluster.
-struct FakeClusterClock {
+pub struct FakeClusterClock {
     clock: FakeClock,
     /// Seconds by which this fake clock is ahead of the machine's clock.
     offset_secs: i64,
@@ -50,17 +50,16 @@ struct FakeClusterClock {
 
 impl FakeClusterClock {
     /// Creates a running clock that starts at `unix_secs`.
-    fn starting_at(unix_secs: i64) -> Self {
+    pub fn starting_at(unix_secs: i64) -> Self {
         let dir = TempDir::new().expect("a temporary directory");
         let clock = FakeClock::new(&dir.path().join("clock")).expect("infra/setup.sh installs libfaketime");
         let mut cluster_clock = Self { clock, offset_secs: 0, _dir: dir };
-        cluster_clock.offset_secs = cluster_clock.clock_offset_secs_for(unix_secs);
-        cluster_clock.clock.set_offset(cluster_clock.offset_secs).expect("a file");
+        cluster_clock.jump_to(unix_secs);
         cluster_clock
     }
 
     /// Asks a child process for the time, because the test itself may run under libfaketime with another offset.
-    fn now_ms(&self) -> u64 {
+    pub fn now_ms(&self) -> u64 {
         let date_output = Command::new("date").arg("+%s%3N").envs(self.clock.env_vars()).output();
         String::from_utf8_lossy(&date_output.expect("date runs").stdout).trim().parse().expect("a number")
     }
@@ -70,20 +69,26 @@ impl FakeClusterClock {
         self.offset_secs + unix_secs - (self.now_ms() / 1000).cast_signed()
     }
 
-    fn start_cluster(&self, setup: ClusterSetup<'_>, nodes: u32) -> TestCluster {
+    /// Sets the clock to `unix_secs`.
+    pub fn jump_to(&mut self, unix_secs: i64) {
+        self.offset_secs = self.clock_offset_secs_for(unix_secs);
+        self.clock.set_offset(self.offset_secs).expect("a file");
+    }
+
+    pub fn start_cluster(&self, setup: ClusterSetup<'_>, nodes: u32) -> TestCluster {
         TestCluster::start_with_environment(setup, nodes, self.clock.env_vars())
     }
 }
 
 /// A cluster with metering enabled, and a runtime for its clients.
-struct MeteredCluster {
-    cluster: TestCluster,
-    runtime: Runtime,
+pub struct MeteredCluster {
+    pub cluster: TestCluster,
+    pub runtime: Runtime,
 }
 
 impl MeteredCluster {
     /// Enables metering and creates a rate card, an organisation and a stream.
-    fn start(cluster: TestCluster) -> Self {
+    pub fn start(cluster: TestCluster) -> Self {
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let metered =
             Self { cluster, runtime: builder.worker_threads(1).enable_all().build().expect("a runtime") };
@@ -116,7 +121,7 @@ impl MeteredCluster {
         Client::connect(endpoints, options).expect("endpoints")
     }
 
-    fn with_admin<T>(&self, region: &str, call: impl AsyncFnOnce(Admin) -> T) -> T {
+    pub fn with_admin<T>(&self, region: &str, call: impl AsyncFnOnce(Admin) -> T) -> T {
         self.runtime.block_on(async { call(self.client(&self.running_nodes(region)).admin()).await })
     }
 
@@ -144,7 +149,7 @@ impl MeteredCluster {
     }
 
     /// Waits until every region's usage before `time_ms` is final.
-    fn wait_sealed(&self, region: &str, time_ms: u64) {
+    pub fn wait_sealed(&self, region: &str, time_ms: u64) {
         wait_until("windows are sealed", WAIT_TIMEOUT, || match self.sealed_through(region)? {
             through_ms if through_ms >= time_ms => Ok(()),
             through_ms => Err(format!("through {through_ms}, not {time_ms}")),
@@ -199,7 +204,7 @@ impl MeteredCluster {
         });
     }
 
-    fn seal_invoices(&self, month: &str, early: bool) -> Result<v1::SealInvoicesResponse, SdkError> {
+    pub fn seal_invoices(&self, month: &str, early: bool) -> Result<v1::SealInvoicesResponse, SdkError> {
         let request = v1::SealInvoicesRequest {
             month: month.into(),
             organisation: "acme".into(),
@@ -224,7 +229,7 @@ impl MeteredCluster {
     }
 
     /// Asserts that `region` recomputes an identical invoice and finds no unexplained differences. Returns the invoice.
-    fn verify_invoice(&self, region: &str, month: &str) -> v1::Invoice {
+    pub fn verify_invoice(&self, region: &str, month: &str) -> v1::Invoice {
         let invoice_ref = || v1::InvoiceRef { number: "INV-000001".into(), ..Default::default() };
         let invoice_check = wait_until("the invoice is replayed", WAIT_TIMEOUT, || {
             self.with_admin(region, async |admin| admin.check_invoice(invoice_ref()).await)

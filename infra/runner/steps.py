@@ -49,6 +49,7 @@ SIMULATION_TESTS = "binary_id(meridian-sim::histories)"
 # Each of these tests takes more than half a minute. Only the slow suites run them.
 LONG_TEST_PREFIXES = (
     "damage::verify_locates_damage_and_another_region_repairs_it",
+    "elastic::",
     "flights::",
     "full_disk::full_disk_rejects_publishes_until_space_is_freed",
     "gaps::gap_closes_when_region_with_events_returns",

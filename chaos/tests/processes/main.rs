@@ -4,6 +4,7 @@ mod any_node;
 mod backpressure;
 mod damage;
 mod durability;
+mod elastic;
 mod faulted_links;
 mod flights;
 mod full_disk;

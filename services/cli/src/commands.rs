@@ -300,6 +300,8 @@ mod tests {
             "meridian node show us-2 --json --cluster c.json",
             "meridian dev --regions us,eu --nodes 1 --data d --base-port 7401 --wan us-eu=80ms --processes --respawn",
             "meridian dev --secure",
+            "meridian dev add-region sa --nodes 3 --from -1h --data d",
+            "meridian dev remove-region ap --force --yes",
             "meridian serve --config node.toml",
             "meridian format --config node.toml",
             "meridian disk check",

@@ -12,6 +12,7 @@ mod context;
 mod deletions;
 mod demo;
 mod dev;
+mod dev_regions;
 mod export;
 mod fan_out;
 mod format;

@@ -54,7 +54,12 @@ pub(super) async fn list_regions(admin: &Admin) -> Result<v1::ListRegionsRespons
 
 fn region_status(state: &Catalog, region: &RegionRow, overview: &v1::GetWorldResponse) -> v1::RegionStatus {
     let nodes = state.all_nodes().filter(|node| node.region == region.id).map(|node| node.id.0).collect();
-    let mut status = v1::RegionStatus { region: Some(region_row(region)), nodes, ..Default::default() };
+    let mut row = region_row(region);
+    if region.is_removed() {
+        // The catalog keeps a removed witness in the state `Witness`.
+        row.set_state(v1::RegionState::Removed);
+    }
+    let mut status = v1::RegionStatus { region: Some(row), nodes, ..Default::default() };
     if region.state != RegionState::Joining {
         return status;
     }

@@ -44,6 +44,7 @@ fn add_region(catalog: &Catalog, mut add: AddRegion, now: Timestamp) -> Result<R
     add.founders.sort_unstable();
     check_settings(&add)?;
     let id = match catalog.region_by_name(&add.name) {
+        Some(existing) if existing.is_removed() => return Err(region_exists_error(catalog, existing, &add)),
         Some(existing) if was_added_by(existing, &add) => return Ok(RegionRow::clone(existing)),
         Some(existing) if add.replace && is_replaceable(catalog, existing, &add) => existing.id,
         Some(existing) => return Err(region_exists_error(catalog, existing, &add)),
@@ -111,7 +112,7 @@ fn is_replaceable(catalog: &Catalog, region: &RegionRow, add: &AddRegion) -> boo
 fn region_exists_error(catalog: &Catalog, region: &RegionRow, add: &AddRegion) -> CatalogError {
     let name = &region.name;
     let message = match region.state {
-        RegionState::Removed => {
+        _ if region.is_removed() => {
             format!("region {name} was removed, and a region's name cannot be reused; choose another name")
         }
         RegionState::Draining => format!("region {name} exists and is being removed; choose another name"),
@@ -140,7 +141,7 @@ pub(super) fn check_node_id(catalog: &Catalog, region: RegionId, id: NodeId) -> 
     }
     let has_node = |other: &RegionRow| match catalog.node(id) {
         Some(node) => node.region == other.id,
-        None => other.state != RegionState::Removed && other.founders.contains(&id),
+        None => !other.is_removed() && other.founders.contains(&id),
     };
     match catalog.all_regions().find(|other| other.id != region && has_node(other)) {
         Some(other) => Err(catalog_error(

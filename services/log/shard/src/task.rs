@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use meridian_batch::{BatchView, MaybeTraces};
 use meridian_storage::index::{FrameEffects, Index, IndexError};
-use meridian_storage::{Entry, Frame, FrameHeader, FrameKind, FrameLocation, Submission, WriterHandle};
+use meridian_storage::{Entry, FrameHeader, FrameKind, FrameLocation, Submission, WriterHandle};
 use meridian_types::{Clock, Hlc, Lane, LeaderEpoch, NodeId, Seq, ShardId, StreamId, TenantId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;

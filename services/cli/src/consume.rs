@@ -349,7 +349,7 @@ impl EventPrinter {
 
     async fn refresh_regions(&mut self) -> Result<(), Failure> {
         let topology = self.client.admin().topology().await?;
-        let regions = topology.regions.into_iter();
+        let regions = topology.regions.into_iter().chain(topology.removed_regions);
         self.region_names
             .extend(regions.filter_map(|region| Some((RegionId(region.id.try_into().ok()?), region.name))));
         Ok(())

@@ -7,6 +7,7 @@ use meridian_types::RegionId;
 
 /// Fetches the names of all regions by ID.
 pub async fn region_names(admin: &Admin) -> Result<RegionNames, Failure> {
-    let regions = admin.topology().await?.regions.into_iter();
+    let topology = admin.topology().await?;
+    let regions = topology.regions.into_iter().chain(topology.removed_regions);
     Ok(regions.filter_map(|region| Some((RegionId(region.id.try_into().ok()?), region.name))).collect())
 }

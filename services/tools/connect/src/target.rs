@@ -331,7 +331,11 @@ impl Target {
 async fn discover_regions(client: Client) -> Result<(Admin, Vec<(String, Vec<NodeId>)>), Failure> {
     let admin = client.admin();
     let topology = admin.topology().await?;
-    let regions = topology.regions.iter().map(|region| {
+    // A region has no nodes yet just after it is added.
+    let has_started = |region: &&meridian_sdk::v1::Region| {
+        region.added_at_ms == 0 || topology.nodes.iter().any(|node| node.region == region.name)
+    };
+    let regions = topology.regions.iter().filter(has_started).map(|region| {
         let nodes = topology.nodes.iter().filter(|node| node.region == region.name);
         let mut nodes: Vec<NodeId> = nodes.map(|node| NodeId(node.id)).collect();
         // List the node that just responded first, since it is known to be up.

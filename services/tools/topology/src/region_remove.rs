@@ -64,7 +64,9 @@ pub async fn run(args: Remove) -> Outcome {
         return force(&args, &client, request).await;
     }
     if !args.cancel {
-        confirm(&args, &format!("Permanently remove region {name} and its nodes?"))?;
+        let question =
+            format!("Permanently remove region {name}, with its nodes and its regional groups and queues?");
+        confirm(&args, &question)?;
     }
     let mut removal = remove_region(&client.admin(), request).await?;
     if !args.cancel && !args.no_wait && !removal.removed {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use meridian_metadata::catalog::{self, NodeLogs, ShardLog};
 use meridian_reads::local_replicas::run_blocking;
+use meridian_region::GapStatus;
 use meridian_types::{NodeId, RegionId, Seq, ShardId};
 use meridian_wire::{ApiError, v1};
 
@@ -90,7 +91,12 @@ pub(crate) async fn local_log_ends(
 ) -> Result<v1::ReadLogEndsResponse, ApiError> {
     let (state, local_origin) = (admin.catalog().state(), admin.host().local_origin());
     let mut logs = Vec::new();
+    // A copy that is being erased can never be fetched.
+    let is_stored = |shard: ShardId| state.may_store(local_origin.region, shard.no);
     for shard in admin.host().all_shards() {
+        if !is_stored(shard.id) {
+            continue;
+        }
         // A stopped task belongs to an erased shard, or to a node that is stopping.
         let Some(appended) = shard.appended_seq().await else {
             admin.check_ready()?;
@@ -122,9 +128,19 @@ pub(crate) async fn local_log_ends(
     });
     let lanes = lanes
         .into_iter()
+        .filter(|(_, row)| is_stored(row.shard))
         .filter(|(lane, row)| Some(lane.origin.region) == lanes_of || state.shard_has_ended(row.shard))
         .map(|(lane, row)| v1::LaneLogEnd { lane: Some(lane.into()), end: row.end.0, hlc: row.last_hlc.0 });
+    let gap_holders =
+        admin.reads().active_gaps().into_iter().filter(|(_, status)| *status == GapStatus::Missed);
+    let sole_gap_holders: BTreeSet<String> = gap_holders
+        .map(|(gap, _)| admin.gap_holders().regions_holding(&gap))
+        .filter(|holders| holders.len() == 1)
+        .flatten()
+        .map(|region| region.to_string())
+        .collect();
     Ok(v1::ReadLogEndsResponse {
+        sole_gap_holders: sole_gap_holders.into_iter().collect(),
         catalog_revision: state.revision(),
         shards: shards.collect(),
         lanes: lanes.collect(),

@@ -95,7 +95,7 @@ impl Admin {
         let state = self.catalog().state();
         let region = RegionName::new(request.region.as_str()).ok();
         let Some(region) = region.as_ref().and_then(|name| state.region_by_name(name)) else {
-            let names: Vec<&str> = state.regions().map(|row| row.name.as_str()).collect();
+            let names: Vec<&str> = state.live_regions().map(|row| row.name.as_str()).collect();
             return Err(ApiError::new(
                 Reason::CatalogRefused,
                 format!(
@@ -210,6 +210,11 @@ impl Admin {
         let region = region.as_ref().and_then(|name| state.region_by_name(name)).ok_or_else(|| {
             ApiError::new(Reason::CatalogRefused, format!("region {:?} does not exist", request.region))
         })?;
+        if region.is_removed() {
+            let message =
+                format!("cannot restore region {}: it was removed; add a new region instead", region.name);
+            return Err(ApiError::new(Reason::CatalogRefused, message));
+        }
         let incarnation = u16::try_from(request.incarnation).map_err(|_| {
             let message = format!("incarnation {} does not exist", request.incarnation);
             ApiError::new(Reason::InvalidArgument, message)

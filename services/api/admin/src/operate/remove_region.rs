@@ -43,6 +43,9 @@ pub(super) async fn remove_region(
     if region.removal.is_none() {
         // Check before raising the feature level, which rules out a downgrade.
         check_removal(&state, &region, discard_history)?;
+        if !discard_history {
+            check_fills_no_gap(admin, &region).await?;
+        }
     }
     admin.gateway().raise_feature_level(FeatureLevel::V0_3).await.map_err(|mut error| {
         error.message = format!("cannot remove region {}: {}", region.name, error.message);
@@ -52,6 +55,22 @@ pub(super) async fn remove_region(
         return force_removal(admin, &region).await;
     }
     Ok(describe(&*commit(admin, region.id, RemovalStep::Begin { discard_history }).await?))
+}
+
+/// Fails if readers in another region get events that are missing there only from `region`.
+async fn check_fills_no_gap(admin: &Admin, region: &RegionRow) -> Result<(), ApiError> {
+    let id = region.id;
+    let reports = survey(admin, |other| other != id, None).await;
+    if !reports.values().flat_map(|report| &report.sole_gap_holders).any(|name| name == region.name.as_str())
+    {
+        return Ok(());
+    }
+    let message = format!(
+        "cannot remove region {}: it has the only copy of events that the other regions missed (see `meridian gap \
+         list`); back up the streams if you need those events, then use --discard-history",
+        region.name
+    );
+    Err(ApiError::new(Reason::CatalogRefused, message))
 }
 
 async fn force_removal(admin: &Admin, region: &RegionRow) -> Result<v1::RegionRemoval, ApiError> {

@@ -19,7 +19,17 @@ pub(crate) fn parse_settings(
     catalog: &Catalog,
 ) -> Result<StreamSettings, ApiError> {
     let regions: Vec<&RegionName> = catalog.regions().map(|row| &row.name).collect();
-    validate_settings(settings, &regions)
+    // A stream's settings may still have a retention override for a removed region, but must not depend on one.
+    let settings = validate_settings(settings, &regions)?;
+    let staying_regions = catalog.live_regions().filter(|row| row.removal.is_none()).count();
+    if settings.min_regions as usize > staying_regions {
+        return Err(invalid_argument(format!(
+            "min_regions {} exceeds the number of regions that are neither removed nor being removed \
+             ({staying_regions}); lower min_regions",
+            settings.min_regions
+        )));
+    }
+    Ok(settings)
 }
 
 fn validate_settings(

@@ -207,14 +207,18 @@ impl Gateway {
     async fn run_denial_writer(&self) {
         while self.config().auth_required {
             tokio::time::sleep(POLL_INTERVAL).await;
-            if self.is_audit_enabled() {
+            let local_region = self.catalog().state().region(self.host().local_origin().region).cloned();
+            if local_region.is_some_and(|region| region.removal.is_some()) {
+                // The region's lane will be closed before the node shuts down.
+                self.flush_audit().await;
+            } else if self.is_audit_enabled() {
                 let due_denials = self.denials().lock().take_due(self.clock().now());
                 self.write_denials(due_denials, BACKGROUND_WRITE_TIMEOUT).await;
             }
         }
     }
 
-    /// Writes the remaining aggregated records of denied requests. Call this at shutdown, once no more can arrive.
+    /// Writes the remaining aggregated records of denied requests. Call this at shutdown.
     pub async fn flush_audit(&self) {
         if self.is_audit_enabled() {
             let remaining_denials = self.denials().lock().take_all_at_shutdown(self.clock().now());

@@ -35,7 +35,8 @@ impl GroupCall<'_> {
             let mut state = self.state()?;
             let is_regional = state.group.as_ref().is_some_and(|group| !group.is_global);
             let is_local = state.active_region == ActiveRegion::Local;
-            if is_regional && is_local || state.mirrors_checked_at.elapsed() < MAX_GLOBAL_POLL_WAIT / 2 {
+            let was_just_checked = state.mirrors_checked_at.elapsed() < MAX_GLOBAL_POLL_WAIT / 2;
+            if is_regional && is_local || was_just_checked && !self.is_active_region_removed(&state) {
                 return Ok(());
             }
             if is_local || !is_read_only {
@@ -96,7 +97,7 @@ impl GroupCall<'_> {
                 {
                     self.state()?.active_region = ActiveRegion::Remote(region, active_at);
                 }
-                if !may_take_over(&*self.state()?) {
+                if !self.may_take_over(&*self.state()?) {
                     return Ok(());
                 }
                 let positions =
@@ -113,7 +114,7 @@ impl GroupCall<'_> {
                 let mut state = self.state()?;
                 // Check again, because the active region may have renewed its claim on the group since the first
                 // check.
-                if may_take_over(&state) {
+                if self.may_take_over(&state) {
                     tracing::warn!(group = %self.id.name, from = %region, "a global group is failing over to this region, because the group has no active \
                      members in the region where it was running");
                     (state.group, state.active_region, state.regions_queried_at) =
@@ -127,6 +128,16 @@ impl GroupCall<'_> {
             }
         }
         Ok(())
+    }
+
+    fn may_take_over(&self, state: &GroupState) -> bool {
+        matches!(state.active_region, ActiveRegion::Remote(_, active_at) if active_at.elapsed() >= TAKEOVER_TIMEOUT)
+            || self.is_active_region_removed(state)
+    }
+
+    fn is_active_region_removed(&self, state: &GroupState) -> bool {
+        let ActiveRegion::Remote(region, _) = state.active_region else { return false };
+        self.manager.catalog().state().region(region).is_some_and(|row| row.is_removed())
     }
 
     /// Restarts this standby region's takeover timeout if `active_region_id` is the group's active region. Returns
@@ -253,10 +264,6 @@ fn last_active_at(group: &v1::Group) -> Option<Instant> {
     }
     let idle_time = Duration::from_millis(group.queue_idle_ms);
     Instant::now().checked_sub(TAKEOVER_TIMEOUT).filter(|_| idle_time >= TAKEOVER_TIMEOUT)
-}
-
-fn may_take_over(state: &GroupState) -> bool {
-    matches!(state.active_region, ActiveRegion::Remote(_, active_at) if active_at.elapsed() >= TAKEOVER_TIMEOUT)
 }
 
 /// Finds a region that reports itself as active for a group of this scope.

@@ -1,0 +1,151 @@
+//! Tests of removing a region from a running cluster.
+
+use std::time::Duration;
+
+use meridian_sdk::{Client, ClientOptions, Event, Failover, PublisherOptions};
+use meridian_types::{Cursor, Offset, Origin, Partition, RegionId, StreamId};
+use meridian_wire::v1::group_service_client::GroupServiceClient;
+use meridian_wire::v1::link_service_client::LinkServiceClient;
+use meridian_wire::{ApiError, Reason, v1};
+
+use crate::support::*;
+
+fn removal(name: &str) -> v1::RemoveRegionRequest {
+    v1::RemoveRegionRequest { name: name.into(), ..Default::default() }
+}
+
+async fn remove(node: &TestNode, request: v1::RemoveRegionRequest) -> Result<v1::RegionRemoval, ApiError> {
+    node.topology().remove_region(request).await.map(|response| response.into_inner()).map_err(api_error)
+}
+
+/// Repeats the request while the catalog's votes or its leader are moving.
+async fn remove_when_ready(node: &TestNode, request: v1::RemoveRegionRequest) -> v1::RegionRemoval {
+    let mut result = None;
+    wait_until("the catalog accepts the request", async || {
+        result = remove(node, request.clone()).await.ok();
+        result.is_some()
+    })
+    .await;
+    result.unwrap()
+}
+
+async fn status(node: &TestNode, name: &str, preview_force: bool) -> v1::RegionRemoval {
+    let request = v1::GetRegionRemovalRequest { name: name.into(), preview_force };
+    node.topology()
+        .get_region_removal(request)
+        .await
+        .map(|response| response.into_inner())
+        .unwrap_or_default()
+}
+
+/// Pauses or resumes the link from eu to us. The call goes to us, which then obeys it.
+async fn set_paused(us: &TestNode, paused: bool) {
+    let update = Some(v1::LinkUpdate { paused: Some(paused), ..Default::default() });
+    let request = v1::UpdateLinkRequest { origin: "eu".into(), region: "us".into(), update };
+    let control = if paused { v1::link::Control::Paused } else { v1::link::Control::Unspecified };
+    wait_until("the link's state has changed", async || {
+        let _ = LinkServiceClient::new(us.channel.clone()).update_link(request.clone()).await;
+        let lag = us.cluster().get_lag(v1::GetLagRequest::default()).await.unwrap().into_inner();
+        lag.inbound.iter().any(|link| link.origin == "eu" && link.control() == control)
+    })
+    .await;
+}
+
+/// Returns the number of events of stream `a` from `origin` that the node stores.
+async fn events_from(node: &TestNode, origin: &str) -> u64 {
+    let request = v1::ListLanesRequest { stream: Some(stream_ref("a")) };
+    let lanes = node
+        .cluster()
+        .list_lanes(request)
+        .await
+        .map(|response| response.into_inner().lanes)
+        .unwrap_or_default();
+    lanes.iter().filter(|lane| lane.origin_region == origin).map(|lane| lane.end).sum()
+}
+
+fn client(node: &TestNode) -> Client {
+    Client::connect(vec![format!("http://{}", node.config.listen.client)], ClientOptions::default()).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn planned_removal_waits_for_the_mirror_and_moves_publishers_and_groups() {
+    let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
+    let (us, eu) = (&nodes[0], &nodes[1]);
+    let stream = eu.create_stream("a", 1).await.id;
+    set_paused(us, true).await;
+    let failover = Failover::to([client(us)]).after(Duration::from_secs(3600));
+    let publisher = client(eu).failover_publisher("a", PublisherOptions::default(), failover).await.unwrap();
+    let publish = async || publisher.send(Event::new("x")).await.unwrap().await.unwrap();
+    publish().await;
+    let create = v1::CreateGroupRequest {
+        stream: Some(stream_ref("a")),
+        group: "mails".into(),
+        start: None,
+        scope: v1::GroupScope::Global.into(),
+    };
+    GroupServiceClient::new(eu.channel.clone()).create_group(create).await.unwrap();
+
+    // A cancelled removal leaves the region as it was.
+    remove_when_ready(eu, removal("eu")).await;
+    let batch = batch_request("a", 0, batch_of(&["x"], None));
+    assert_reason(eu.publish_batch(batch).await, Reason::NotReady, "eu is draining");
+    assert_reason(remove(eu, removal("us")).await, Reason::CatalogRefused, "us is the last active region");
+    remove_when_ready(eu, v1::RemoveRegionRequest { cancel: true, ..removal("eu") }).await;
+    publish().await;
+
+    remove_when_ready(eu, removal("eu")).await;
+    publish().await;
+    assert_eq!((events_from(eu, "eu").await, events_from(us, "us").await), (2, 1));
+    let mut position = Cursor::start(StreamId(stream));
+    position.set(Origin::first(RegionId(2)), Partition(0), Offset(1));
+    let reset = v1::ResetGroupRequest {
+        stream: Some(stream_ref("a")),
+        group: "mails".into(),
+        to: Some(v1::GroupStart { from: Some(v1::group_start::From::Cursor(position.to_bytes().into())) }),
+        dry_run: false,
+    };
+    GroupServiceClient::new(eu.channel.clone()).reset_group(reset.clone()).await.unwrap();
+    wait_until("the removal waits for the link", async || {
+        status(us, "eu", false).await.waiting_for.contains("region us to mirror")
+    })
+    .await;
+    set_paused(us, false).await;
+    us.wait_for_region_state("eu", v1::RegionState::Removed).await;
+
+    assert_eq!(events_from(us, "eu").await, 2);
+    let preview = v1::ResetGroupRequest { dry_run: true, ..reset };
+    let response =
+        GroupServiceClient::new(us.channel.clone()).reset_group(preview).await.unwrap().into_inner();
+    let committed = Cursor::from_bytes(&response.before).unwrap();
+    assert_eq!(committed.next(Origin::first(RegionId(2)), Partition(0)), Offset(1));
+    let topology = client(us).admin().topology().await.unwrap();
+    assert_eq!((topology.regions.len(), topology.removed_regions.len(), topology.nodes.len()), (1, 1, 1));
+    us.create_stream("b", 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forced_removal_reports_the_events_that_only_the_region_has() {
+    let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
+    let (us, eu) = (&nodes[0], &nodes[1]);
+    eu.create_stream("a", 1).await;
+    assert_reason(remove(us, removal("mars")).await, Reason::CatalogRefused, "no such region");
+    eu.publish_values("a", 0, &["1"]).await;
+    wait_until("us has the first event", async || events_from(us, "eu").await == 1).await;
+    set_paused(us, true).await;
+    eu.publish_values("a", 0, &["2", "3"]).await;
+
+    wait_until("both regions respond to the preview", async || {
+        let losses = status(us, "eu", true).await.losses.unwrap_or_default();
+        let lanes = losses.lanes.iter().map(|lane| (lane.stream.as_str(), lane.first_offset, lane.events));
+        losses.events == 2 && lanes.eq([("a", 1, 2)])
+    })
+    .await;
+    let result = remove_when_ready(us, v1::RemoveRegionRequest { force: true, ..removal("eu") }).await;
+    assert!(result.removed && result.forced);
+    assert_eq!(events_from(us, "eu").await, 1);
+    wait_until("the catalog works without eu", async || {
+        let overview = client(us).admin().world(Duration::ZERO).await.unwrap();
+        overview.catalog_voters == [1] && overview.regions.len() == 1 && overview.links.is_empty()
+    })
+    .await;
+}

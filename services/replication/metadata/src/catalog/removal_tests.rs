@@ -1,0 +1,174 @@
+//! Tests of removing a region: its steps, its rejections, the write fence and the drain check.
+
+use super::*;
+
+const US: RegionId = RegionId(1);
+const EU: RegionId = RegionId(2);
+const BEGIN: RemovalStep = RemovalStep::Begin { discard_history: false };
+
+fn shard(region: RegionId) -> ShardId {
+    ShardId { origin: Origin::first(region), no: ShardNo(0) }
+}
+
+/// Applies a change through its encoded form. Checks that a rejection changes nothing, and that a snapshot is complete.
+fn apply(catalog: &mut Catalog, change: Change) -> Result<(), String> {
+    let before = catalog.clone();
+    let reply = StateMachine::apply(catalog, &command_at(5, change).to_bytes()).unwrap();
+    let reply = reply_from_bytes(&reply).unwrap();
+    assert!(reply.is_ok() || *catalog == before);
+    assert_eq!(Catalog::from_bytes(&catalog.to_bytes()).unwrap().regions, catalog.regions);
+    reply.map(drop).map_err(|error| error.message)
+}
+
+fn step(catalog: &mut Catalog, region: RegionId, step: RemovalStep) -> Result<(), String> {
+    apply(catalog, Change::RemoveRegion(region, step))
+}
+
+fn force() -> RemovalStep {
+    RemovalStep::Force { surviving_seqs: BTreeMap::new() }
+}
+
+/// Returns a catalog with node N in region N, and a stream with these settings.
+fn catalog_with(nodes: &[u32], settings: StreamSettings) -> Catalog {
+    let mut catalog = Catalog::default();
+    apply(&mut catalog, Change::Genesis(crate::testing::genesis(nodes))).unwrap();
+    let name = StreamName::new("orders").unwrap();
+    let create = CreateStream { tenant: TenantId::DEFAULT, name, settings };
+    apply(&mut catalog, Change::CreateStream(create)).unwrap();
+    catalog
+}
+
+fn revision(catalog: &Catalog) -> u64 {
+    catalog.region(EU).unwrap().removal.unwrap().revision
+}
+
+/// Whether eu accepts events, and internal writes.
+fn accepted_writes(catalog: &Catalog) -> [bool; 2] {
+    [ShardWrite::Events, ShardWrite::Internal].map(|write| accepts_write(catalog, shard(EU), write))
+}
+
+#[test]
+fn planned_removal_drains_closes_and_keeps_the_lanes() {
+    let mut catalog = catalog_with(&[1, 2], settings(1));
+    step(&mut catalog, EU, BEGIN).unwrap();
+    let cancelled_revision = revision(&catalog);
+    assert_eq!(accepted_writes(&catalog), [false, true]);
+    step(&mut catalog, EU, RemovalStep::Cancel).unwrap();
+    assert_eq!(accepted_writes(&catalog), [true, true]);
+
+    step(&mut catalog, EU, BEGIN).unwrap();
+    let draining_revision = revision(&catalog);
+    step(&mut catalog, EU, BEGIN).unwrap();
+    step(&mut catalog, EU, RemovalStep::Close { revision: cancelled_revision }).unwrap();
+    step(&mut catalog, EU, RemovalStep::Finish { revision: draining_revision }).unwrap();
+    assert_eq!((accepted_writes(&catalog), revision(&catalog)), ([false, true], draining_revision));
+    assert!(step(&mut catalog, US, force()).unwrap_err().contains("no other region is active"));
+
+    step(&mut catalog, EU, RemovalStep::Close { revision: draining_revision }).unwrap();
+    assert_eq!(accepted_writes(&catalog), [false, false]);
+    assert!(step(&mut catalog, EU, RemovalStep::Cancel).unwrap_err().contains("closed to all writes"));
+    let closed_revision = revision(&catalog);
+    step(&mut catalog, EU, RemovalStep::Finish { revision: closed_revision }).unwrap();
+    assert!(catalog.has_ended(Origin::first(EU)) && catalog.is_removed(NodeId(2)));
+    assert!(catalog.servable_shards(Origin::first(US)).contains(&shard(EU)));
+    let new_node = Change::RegisterNode(node_row(9, 2, 0xE9));
+    assert!(apply(&mut catalog, new_node).unwrap_err().contains("region r2 was removed"));
+    step(&mut catalog, EU, force()).unwrap();
+    assert!(!catalog.region(EU).unwrap().removal.unwrap().is_forced);
+}
+
+#[test]
+fn rejects_removing_a_region_that_a_stream_needs() {
+    let eu = RegionName::new("r2").unwrap();
+    let archive = RegionRetention { retention_ms: Some(u64::MAX), retention_bytes: None };
+    let with_archive = StreamSettings {
+        retention_ms: Some(60_000),
+        region_retention: [(eu.clone(), archive)].into(),
+        ..settings(1)
+    };
+    for (settings, problem, may_discard) in [
+        (
+            StreamSettings { regions: [eu].into(), ..settings(1) },
+            "last active region of stream orders",
+            false,
+        ),
+        (StreamSettings { min_regions: 2, ..settings(1) }, "min-regions 2", false),
+        (with_archive, "--discard-history", true),
+    ] {
+        let mut catalog = catalog_with(&[1, 2], settings);
+        let message = step(&mut catalog, EU, BEGIN).unwrap_err();
+        assert!(message.contains(problem), "{message}");
+        for discarding_step in [RemovalStep::Begin { discard_history: true }, force()] {
+            assert_eq!(step(&mut catalog.clone(), EU, discarding_step).is_ok(), may_discard, "{problem}");
+        }
+    }
+}
+
+#[test]
+fn region_that_never_started_and_witness_are_removed_at_once() {
+    for (is_witness, state) in [(false, RegionState::Removed), (true, RegionState::Witness)] {
+        let mut catalog = catalog_with(&[1], settings(1));
+        let add = AddRegion {
+            name: RegionName::new("eu").unwrap(),
+            shard_count: 4,
+            founders: if is_witness { vec![NodeId(2)] } else { vec![NodeId(2), NodeId(3)] },
+            history_from: None,
+            is_witness,
+            replace: false,
+        };
+        apply(&mut catalog, Change::Region(RegionChange::Add(add))).unwrap();
+        apply(&mut catalog, Change::RegisterNode(node_row(2, 2, 0xE2))).unwrap();
+        step(&mut catalog, EU, BEGIN).unwrap();
+        let region = catalog.region(EU).unwrap();
+        assert!(region.state == state && region.is_removed() && catalog.is_removed(NodeId(2)));
+    }
+}
+
+#[test]
+fn restored_region_stops_waiting_for_frames_that_a_forced_removal_loses() {
+    let mut catalog = catalog_with(&[1, 2], settings(1));
+    apply(&mut catalog, Change::RegisterNode(node_row(3, 1, 0xE3))).unwrap();
+    let past = PastIncarnation {
+        origin: Origin::first(US),
+        highest_remote_seqs: vec![Seq(7); 16],
+        ..PastIncarnation::default()
+    };
+    let restore = RestoreRegion {
+        region: US,
+        incarnation: Incarnation(1),
+        voters: vec![NodeId(1)],
+        lost_nodes: vec![NodeId(1)],
+        past_incarnations: vec![past],
+    };
+    apply(&mut catalog, Change::RestoreRegion(restore)).unwrap();
+    step(&mut catalog, EU, RemovalStep::Force { surviving_seqs: [(shard(US), Seq(3))].into() }).unwrap();
+    let us = catalog.region(US).unwrap();
+    assert_eq!(us.recovery_targets(ShardId { origin: us.origin(), no: ShardNo(0) }), [(shard(US), Seq(3))]);
+}
+
+#[test]
+fn drain_waits_for_every_node_transaction_and_frame() {
+    let mut catalog = catalog_with(&[1, 2, 3], settings(1));
+    let removed = RegionId(3);
+    step(&mut catalog, removed, force()).unwrap();
+    step(&mut catalog, EU, BEGIN).unwrap();
+    let revision = revision(&catalog);
+    let report = |revision, seqs: [u64; 3], has_open_transaction| {
+        let logs = seqs.map(|seq| ShardLog { end: Seq(seq), durable: Seq(seq), has_open_transaction });
+        NodeLogs { revision, shards: [US, EU, removed].map(shard).into_iter().zip(logs).collect() }
+    };
+    let check = |us: NodeLogs, eu: NodeLogs| {
+        let reports = [(NodeId(1), us), (NodeId(2), eu)].into();
+        check_drained(&catalog, EU, revision, &reports, |_| true)
+    };
+    let (us, eu) = (|| report(0, [0, 5, 5], false), || report(revision, [5; 3], false));
+    assert_eq!(check(us(), eu()), Ok(()), "an active region's shards need no handover");
+    assert!(check(us(), report(revision - 1, [5; 3], false)).unwrap_err().contains("not confirmed: 2"));
+    assert!(check(us(), report(revision, [5; 3], true)).unwrap_err().contains("open transactions"));
+    for behind in [[5, 4, 5], [5, 5, 4]] {
+        assert_eq!(
+            check(report(0, behind, false), eu()).unwrap_err(),
+            "region r1 to mirror the rest of 1 shard"
+        );
+    }
+}

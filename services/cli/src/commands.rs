@@ -280,6 +280,8 @@ mod tests {
             "meridian region list --json --cluster c.json",
             "meridian region add eu --config a.toml --config b.toml --from -7d --wait",
             "meridian region add tie --founders 7 --witness --endpoint a:1",
+            "meridian region remove eu --no-wait --discard-history --yes --cluster c.json",
+            "meridian region remove eu --force --dry-run --json --endpoint a:1",
             "meridian region restore us --lost 1,2 --dry-run --cluster c.json",
             "meridian region set-replication 5 --cluster c.json --region us",
             "meridian verify flights --json --cluster c.json",

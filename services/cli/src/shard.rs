@@ -193,14 +193,15 @@ impl ReplicaMove {
 
 /// Resolves an origin given as `us`, as `us@1` for a past incarnation, or numerically as `r1.1`.
 fn resolve_origin<'a>(topology: &'a GetTopologyResponse, origin: &str) -> Option<(&'a v1::Region, u32)> {
-    let find_region = |name: &str| topology.regions.iter().find(|row| row.name == name);
+    let regions = || topology.regions.iter().chain(&topology.removed_regions);
+    let find_region = |name: &str| regions().find(|row| row.name == name);
     if let Some(row) = find_region(origin) {
         return Some((row, row.incarnation));
     }
     let (row, incarnation) = match (origin.rsplit_once('@'), origin.parse::<Origin>()) {
         (Some((name, incarnation)), _) => (find_region(name)?, incarnation.parse().ok()?),
         (None, Ok(Origin { region, incarnation })) => {
-            let row = topology.regions.iter().find(|row| row.id == u32::from(region.0))?;
+            let row = regions().find(|row| row.id == u32::from(region.0))?;
             (row, u32::from(incarnation.0))
         }
         _ => return None,
@@ -273,7 +274,8 @@ async fn query_region(region: &RegionClient) -> Result<(GetTopologyResponse, Vec
 }
 
 fn shard_rows(topology: &GetTopologyResponse, response: &ListShardsResponse) -> Vec<ShardRow> {
-    let regions: BTreeMap<u32, &v1::Region> = topology.regions.iter().map(|row| (row.id, row)).collect();
+    let regions = topology.regions.iter().chain(&topology.removed_regions);
+    let regions: BTreeMap<u32, &v1::Region> = regions.map(|row| (row.id, row)).collect();
     let to_shard_row = |shard: &Shard| {
         let v1::Origin { region, incarnation } = shard.origin.unwrap_or_default();
         let (origin, origin_label) = match regions.get(&region) {

@@ -34,6 +34,7 @@ mod quotas;
 mod recreated;
 mod rejections;
 mod remote_reads;
+mod remove_region;
 mod restart;
 mod services;
 mod shard_sets;

@@ -88,6 +88,7 @@ pub async fn create(
     let regions: BTreeMap<RegionId, String> = topology
         .regions
         .iter()
+        .chain(&topology.removed_regions)
         .filter_map(|region| Some((RegionId(region.id.try_into().ok()?), region.name.clone())))
         .collect();
     let (access, access_as_of) = match read_access_control(client).await? {

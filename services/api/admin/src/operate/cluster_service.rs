@@ -29,6 +29,7 @@ impl ClusterApi {
         v1::GetTopologyResponse {
             cluster_uuid: self.0.local_node().cluster.to_string(),
             regions: self.0.region_rows(),
+            removed_regions: self.0.removed_region_rows(),
             nodes: self.0.node_rows(),
             witnesses: self.0.witness_rows(),
             node: self.0.local_node().node.0,

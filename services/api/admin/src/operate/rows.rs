@@ -9,7 +9,11 @@ use crate::admin::Admin;
 
 impl Admin {
     pub(crate) fn region_rows(&self) -> Vec<v1::Region> {
-        self.catalog().state().regions().map(|row| region_row(row)).collect()
+        self.catalog().state().live_regions().map(|row| region_row(row)).collect()
+    }
+
+    pub(crate) fn removed_region_rows(&self) -> Vec<v1::Region> {
+        self.catalog().state().regions().filter(|row| row.is_removed()).map(|row| region_row(row)).collect()
     }
 
     pub(crate) fn node_rows(&self) -> Vec<v1::Node> {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{self, Catalog, Command, SettleDeletion, StreamDeletion, StreamRow};
-use meridian_types::{Cursor, Lane, NodeId, Offset, StreamId};
+use meridian_types::{Cursor, Lane, NodeId, Offset, RegionId, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
@@ -135,10 +135,11 @@ impl Admin {
         local_origin_only: bool,
     ) -> Result<Vec<StrayRange>, ApiError> {
         let local_region = self.host().local_origin().region;
+        let state = self.catalog().state();
         let mut shards = self.reads().shards_of_stream(&deletion.stream);
         shards.retain(|shard| {
             deletion.may_have_stray_events(shard.origin.region)
-                && (!local_origin_only || shard.origin.region == local_region)
+                && (!local_origin_only || answers_for(&state, local_region, shard.origin.region))
         });
         let extents = self.reads().extents(deletion.stream.id, shards, None).await?;
         let ranges_after_deletion = extents.into_iter().filter_map(|extent| {
@@ -278,15 +279,25 @@ impl Admin {
         }
     }
 
-    /// Returns the nodes for which this node confirms `deletion`: itself and the removed nodes of its region.
+    /// Returns the nodes for which this node confirms `deletion`: itself, and the removed nodes of its region and of
+    /// removed regions.
     fn nodes_to_confirm_for(&self, state: &Catalog, deletion: &StreamDeletion) -> Vec<NodeId> {
         let (local_node, local_region) = (self.local_node().node, self.host().local_origin().region);
         let unconfirmed_nodes = deletion.pending_nodes.iter();
         let represented_entries = unconfirmed_nodes.filter(|(node, region)| {
-            **node == local_node || **region == local_region && state.node(**node).is_none()
+            // A region that does not store the stream cannot see a removed region's stray events.
+            let can_check = **region == local_region
+                || state.regions_of(&deletion.stream).contains(&self.local_node().region);
+            **node == local_node
+                || can_check && answers_for(state, local_region, **region) && state.node(**node).is_none()
         });
         represented_entries.map(|(node, _)| *node).collect()
     }
+}
+
+/// Whether the nodes of `local_region` check the lanes of `region` for stray events.
+fn answers_for(catalog: &Catalog, local_region: RegionId, region: RegionId) -> bool {
+    region == local_region || catalog.region(region).is_some_and(|row| row.is_removed())
 }
 
 fn build_cursor(stream: StreamId, lanes: &[(Lane, Offset)]) -> Cursor {

@@ -10,6 +10,8 @@ mod billing;
 mod deletions;
 #[path = "restore_tests.rs"]
 mod region_restore;
+#[path = "removal_tests.rs"]
+mod removal;
 #[path = "retention_tests.rs"]
 mod retention;
 #[path = "shard_set_tests.rs"]

@@ -21,11 +21,11 @@ pub(crate) fn parse_settings(
     let regions: Vec<&RegionName> = catalog.regions().map(|row| &row.name).collect();
     // A stream's settings may still have a retention override for a removed region, but must not depend on one.
     let settings = validate_settings(settings, &regions)?;
-    let staying_regions = catalog.live_regions().filter(|row| row.removal.is_none()).count();
-    if settings.min_regions as usize > staying_regions {
+    let active_regions = catalog.active_regions().count();
+    if settings.min_regions as usize > active_regions {
         return Err(invalid_argument(format!(
-            "min_regions {} exceeds the number of regions that are neither removed nor being removed \
-             ({staying_regions}); lower min_regions",
+            "min_regions {} exceeds the number of active regions ({active_regions}); lower min_regions, or wait \
+             for joining regions (see `meridian region list`)",
             settings.min_regions
         )));
     }

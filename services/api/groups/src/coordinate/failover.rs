@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use meridian_coordination::group::{Group, GroupClocks, RegionVote};
 use meridian_coordination::stored::GroupId;
+use meridian_metadata::catalog::RegionState;
 use meridian_types::RegionId;
 use meridian_wire::{ApiError, Reason, v1};
 
@@ -131,6 +132,11 @@ impl GroupCall<'_> {
     }
 
     fn may_take_over(&self, state: &GroupState) -> bool {
+        // A joining region may have mirrored only the group's oldest commits.
+        let local_region = self.manager.host().local_origin().region;
+        if self.manager.catalog().state().region(local_region).is_some_and(|row| row.state == RegionState::Joining) {
+            return false;
+        }
         matches!(state.active_region, ActiveRegion::Remote(_, active_at) if active_at.elapsed() >= TAKEOVER_TIMEOUT)
             || self.is_active_region_removed(state)
     }

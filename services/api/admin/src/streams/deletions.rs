@@ -286,8 +286,9 @@ impl Admin {
         let unconfirmed_nodes = deletion.pending_nodes.iter();
         let represented_entries = unconfirmed_nodes.filter(|(node, region)| {
             // A region that does not store the stream cannot see a removed region's stray events.
-            let can_check = **region == local_region
-                || state.regions_of(&deletion.stream).contains(&self.local_node().region);
+            let holders = state.regions_of(&deletion.stream);
+            let can_check =
+                **region == local_region || holders.is_empty() || holders.contains(&self.local_node().region);
             **node == local_node
                 || can_check && answers_for(state, local_region, **region) && state.node(**node).is_none()
         });

@@ -107,8 +107,12 @@ fn join_blocker(origins: &[&str], nodes: &[v1::WorldNode], links: &[v1::WorldLin
     }
     origins.iter().find_map(|origin| {
         let link = links.iter().find(|link| link.origin == *origin);
-        let is_lag_known = link.and_then(|link| link.link.as_ref()?.known) == Some(true);
+        let details = link.and_then(|link| link.link.as_ref());
+        let is_lag_known = details.is_some_and(|link| link.known == Some(true));
         match link.map_or(State::Unspecified, v1::WorldLink::state) {
+            _ if details.is_some_and(|link| link.control() == v1::link::Control::Paused) => {
+                Some(format!("the paused link from region {origin} to be resumed"))
+            }
             State::Live if is_lag_known => None,
             State::Live | State::CatchingUp | State::Relayed => {
                 Some(format!("the events of region {origin}"))

@@ -102,3 +102,49 @@ async fn former_active_region_stops_exporting_metrics() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn added_region_takes_over_only_once_it_is_active() {
+    let (us, _eu, leased_job) = start_with_leased_job().await;
+    let scope = v1::GroupScope::Global.into();
+    let (stream, queue) = (Some(stream_ref("jobs")), "billing".into());
+    let update_request = v1::UpdateGroupRequest { stream, group: queue, scope, ..Default::default() };
+    group_client(&us).update_group(update_request).await.unwrap();
+    settle_event(queue_client(&us), &leased_job, Outcome::Done(true)).await.unwrap();
+    us.publish_values("jobs", 0, &["new"]).await;
+
+    // The paused link from eu keeps ap joining, although ap gets the queue from us.
+    let set_paused = async |paused| {
+        let update = Some(v1::LinkUpdate { paused: Some(paused), ..Default::default() });
+        let request = v1::UpdateLinkRequest { origin: "eu".into(), region: "ap".into(), update };
+        v1::link_service_client::LinkServiceClient::new(us.channel.clone())
+            .update_link(request)
+            .await
+            .unwrap();
+    };
+    let mut ap = us.format_node_in("ap");
+    let founders = vec![ap.config.node.id.0];
+    us.topology()
+        .add_region(v1::AddRegionRequest { name: "ap".into(), founders, ..Default::default() })
+        .await
+        .unwrap();
+    set_paused(true).await;
+    us.admit(&ap).await;
+    ap.restart().await;
+    wait_until("ap waits only for eu", async || {
+        ap.region_status("ap")
+            .await
+            .is_some_and(|status| status.waiting_for.contains("paused link from region eu"))
+    })
+    .await;
+    // Ask for longer than a standby region waits before it takes over.
+    let started_at = std::time::Instant::now();
+    while started_at.elapsed() < Duration::from_secs(4) {
+        assert_eq!(receive(queue_client(&ap), receive_request("b")).await.unwrap_or_default(), []);
+    }
+    set_paused(false).await;
+    wait_until("ap takes over", async || {
+        !receive(queue_client(&ap), receive_request("b")).await.unwrap_or_default().is_empty()
+    })
+    .await;
+}

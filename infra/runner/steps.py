@@ -57,6 +57,7 @@ LONG_TEST_PREFIXES = (
     "node_kills::every_region_returns_all_lines_after_repeated_node_kills",
     "node_lifecycle::adds_and_replaces_nodes_under_load",
     "raft_stopped::",
+    "residency::",
     "restored::restore_command_starts_next_incarnation",
     "restored::restore_recovers_shard_sets_from_last_replica",
     "retention::",

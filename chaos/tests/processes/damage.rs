@@ -22,7 +22,7 @@ fn event_line(number: u64) -> String {
 }
 
 /// Returns the file and byte offset of every occurrence of `bytes` in a volume.
-fn find_in_volume(dir: &Path, bytes: &[u8]) -> Vec<(PathBuf, u64)> {
+pub fn find_in_volume(dir: &Path, bytes: &[u8]) -> Vec<(PathBuf, u64)> {
     let mut locations = Vec::new();
     for entry in std::fs::read_dir(dir.join("volume")).expect("a node has a volume") {
         let path = entry.expect("an entry").path();
@@ -48,7 +48,7 @@ fn event_location(cluster: &TestCluster, node: &str, number: u64) -> (PathBuf, u
     location.clone()
 }
 
-fn flip_bit(location: &(PathBuf, u64)) {
+pub fn flip_bit(location: &(PathBuf, u64)) {
     let file = OpenOptions::new().read(true).write(true).open(&location.0).expect("the volume file opens");
     let mut byte = [0];
     file.read_exact_at(&mut byte, location.1).expect("the byte is readable");
@@ -84,7 +84,7 @@ fn read_node_metric(cluster: &TestCluster, node: &str, name: &str) -> u64 {
 }
 
 /// Waits until a node has no damage left, and returns the number of frames that it repaired.
-fn wait_repaired(cluster: &TestCluster, node: &str) -> u64 {
+pub fn wait_repaired(cluster: &TestCluster, node: &str) -> u64 {
     wait_until(&format!("what is damaged on {node} is repaired"), TIMEOUT, || {
         let [damaged_shards, quarantined_frames] =
             ["damaged_shards", "quarantined_frames"].map(|name| read_node_metric(cluster, node, name));

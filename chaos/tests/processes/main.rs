@@ -24,6 +24,7 @@ mod prometheus;
 mod queues;
 mod raft_stopped;
 mod recreated;
+mod residency;
 mod restored;
 mod retention;
 mod settling_kills;

@@ -8,6 +8,7 @@ mod groups;
 mod import;
 mod object_store;
 mod queues;
+mod residency;
 mod restore;
 mod sinks;
 

@@ -38,7 +38,7 @@ async fn start_kafka_node() -> TestNode {
     node
 }
 
-async fn connect(node: &TestNode, key: &str) -> KafkaClient {
+pub async fn connect(node: &TestNode, key: &str) -> KafkaClient {
     let mut client = KafkaClient::connect(node).await;
     let handshake = SaslHandshakeRequest::default().with_mechanism(StrBytes::from_static_str("PLAIN"));
     assert_eq!(client.call(1, handshake).await.error_code, 0);

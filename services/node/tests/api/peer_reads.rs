@@ -16,7 +16,7 @@ use crate::support::*;
 
 const SHARD_COUNT: u16 = 4;
 
-fn read_client(node: &TestNode) -> ReadServiceClient<Channel> {
+pub fn read_client(node: &TestNode) -> ReadServiceClient<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{}", node.config.listen.peer)).unwrap();
     ReadServiceClient::new(endpoint.connect_lazy())
 }

@@ -34,6 +34,7 @@ const OTHER_NODE: NodeIndex = NodeIndex(1);
 
 fn settings(partitions: u32, max_batch_bytes: usize) -> Settings {
     Settings {
+        can_fail_over: false,
         stream: v1::StreamRef { tenant: "default".into(), stream: "s".into() },
         stream_id: StreamId(1),
         partitions,

@@ -126,6 +126,7 @@ impl Publisher {
             return Err(SdkError::Protocol(format!("stream {stream} has {partitions} partitions")).into());
         }
         let settings = Settings {
+            can_fail_over: regions.failover_deadline(shell::now()).is_some(),
             stream: stream_ref,
             stream_id: stream_info.stream_id,
             partitions,

@@ -1,0 +1,54 @@
+//! Tests of the commands for restricted streams and tenants, including backups.
+
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::{DevCluster, TestUser};
+
+#[test]
+fn restrictions_are_shown_verified_and_restored() {
+    let user = TestUser(TempDir::new().unwrap());
+    let dir = user.0.path().join("data");
+    let _cluster = DevCluster::start(&user, &dir, "");
+    let on_cluster = |line: &str| format!("{line} --cluster {}", dir.join("cluster.json").display());
+    let (run_ok, run_err) = (|line| user.run_ok(&on_cluster(line)), |line| user.run_err(&on_cluster(line)));
+    let run_json = |line| serde_json::from_str::<Value>(&run_ok(line)).unwrap();
+
+    assert!(run_err("stream create orders --regions mars").contains("the regions are: us, eu"));
+    let created = run_ok("stream create orders --partitions 1 --regions eu --priority high");
+    assert!(created.contains("regions:     eu\npriority:    high\n"), "{created}");
+    run_ok("tenant create shop --regions eu");
+    assert!(run_ok("tenant list").contains("shop\teu\n"));
+    assert!(run_err("tenant update default --regions eu").contains("already has streams"));
+    run_ok("stream create carts --partitions 1 --tenant shop");
+    user.publish_via_stdin("1", &on_cluster("publish orders --file - --region eu"));
+    user.publish_via_stdin("2", &on_cluster("publish carts --file - --tenant shop --region eu"));
+    assert!(run_err("consume orders --until-caught-up --region us").contains("restricted to eu"));
+    let verified = run_ok("verify orders --wait 30s");
+    assert!(verified.contains("region us must not store the stream, and holds none of it"), "{verified}");
+    run_ok("stream explain orders");
+    run_ok("group list --tenant shop");
+
+    let us_backup = run_json("backup create us-backups --region us --json");
+    assert_eq!(us_backup["events"], 0);
+    assert!(
+        us_backup["lacking"].to_string().contains("shop/carts: the stream is restricted to eu"),
+        "{us_backup}"
+    );
+    assert_eq!(run_json("backup create eu-backups --region eu --json")["events"], 2);
+    run_ok("stream delete orders --yes");
+    run_ok("stream delete carts --tenant shop --region eu --yes");
+    run_ok("tenant delete shop");
+    assert!(run_err("backup restore eu-backups --region us").contains("restricted to eu"));
+    assert_eq!(run_json("backup restore eu-backups --region eu --json")["published"], 2);
+    for line in ["stream get orders --region eu --json", "stream get carts --tenant shop --region eu --json"]
+    {
+        assert_eq!(run_json(line)["regions"], json!({ "eu": "active" }), "{line}");
+    }
+
+    let moved = run_json("stream update orders --regions us --region eu --wait --yes --json");
+    assert_eq!(moved["regions"], json!({ "us": "active", "eu": "erased" }));
+    let report = run_json("verify orders --wait 30s --json");
+    assert_eq!(report["events"], 1);
+    assert_eq!(report["excluded_regions"], json!([{ "region": "eu", "status": "empty" }]));
+}

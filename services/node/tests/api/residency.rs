@@ -1,0 +1,321 @@
+//! Tests of data residency: errors in excluded regions, checks at the source, dead letters, tenants and Kafka topics.
+
+use std::time::Duration;
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use kafka_protocol::messages::{MetadataRequest, ProduceRequest};
+use meridian_sdk::{
+    Admin, Client, ClientOptions, ConsumerOptions, Event, Failover, GroupScope, Item, PublisherOptions,
+    SdkError, StartFrom,
+};
+use meridian_types::{Lane, Origin, Partition, RegionId, ShardId, ShardNo, StreamId, TenantName};
+use meridian_wire::v1::queue_service_client::QueueServiceClient;
+use meridian_wire::v1::stream_region::State;
+use meridian_wire::{Reason, v1};
+
+use crate::access::{client_with_key, create_service_account, read_owner_key};
+use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
+use crate::kafka_groups::connect;
+use crate::peer_reads::read_client;
+use crate::support::*;
+
+fn names(regions: &[&str]) -> Vec<String> {
+    regions.iter().map(ToString::to_string).collect()
+}
+
+fn stored_in(regions: &[&str]) -> v1::StreamSettings {
+    let regions = Some(v1::StreamRegions { names: names(regions) });
+    v1::StreamSettings { partitions: 1, regions, ..v1::StreamSettings::default() }
+}
+
+fn client(node: &TestNode) -> Client {
+    Client::connect(vec![format!("http://{}", node.config.listen.client)], ClientOptions::default()).unwrap()
+}
+
+fn in_shop(client: &Client) -> Client {
+    let tenant = TenantName::new("shop").unwrap();
+    client.with_options(ClientOptions { tenant, ..ClientOptions::default() }).unwrap()
+}
+
+/// Creates the stream `orders`, and waits until the nodes of all clients know it.
+async fn create_orders(clients: &[Client], settings: v1::StreamSettings) -> v1::Stream {
+    let (stream, _) = clients[0].admin().create_stream("orders", settings).await.unwrap();
+    for client in clients {
+        wait_until("the stream is known", async || client.admin().get_stream("orders").await.is_ok()).await;
+    }
+    stream
+}
+
+/// Publishes to `orders`, with one batch per event.
+async fn publish(client: &Client, count: usize) {
+    let publisher = client.publisher("orders", PublisherOptions::default()).await.unwrap();
+    for _ in 0..count {
+        publisher.send(Event::new("secret")).await.unwrap().await.unwrap();
+    }
+}
+
+async fn wait_for_event(client: &Client, stream: &str) {
+    let mut consumer = client.consumer(stream, ConsumerOptions::default()).unwrap();
+    while !matches!(consumer.next().await.unwrap(), Item::Event(_)) {}
+}
+
+async fn wait_until_erased(admin: &Admin, region: &str) {
+    wait_until("the region has erased the stream", async || {
+        let regions = admin.get_stream("orders").await.unwrap().regions;
+        regions.iter().any(|row| row.name == region && row.state() == State::Erased)
+    })
+    .await;
+}
+
+#[track_caller]
+fn assert_restricted_to<T>(result: Result<T, SdkError>, regions: &[&str]) {
+    let error = result.err().expect("the request is rejected");
+    assert_eq!(error.allowed_regions().as_deref(), Some(regions), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn excluded_region_names_the_allowed_regions() {
+    let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
+    let (us, eu) = (&nodes[0], &nodes[1]);
+    create_orders(&[client(us), client(eu)], stored_in(&["eu"])).await;
+    publish(&client(eu), 1).await;
+
+    let request = publish_request("orders", vec![event_with_value("x")]);
+    let error = assert_reason(us.publish(request.clone()).await, Reason::PlacementRefused, "Publish");
+    assert!(error.message.contains("restricted to eu"), "{error}");
+    let batch = batch_request("orders", 0, batch_of(&["x"], None));
+    assert_restricted_to(us.publish_batch(batch).await.map_err(SdkError::from), &["eu"]);
+    let start = v1::SubscribeStart { stream: Some(stream_ref("orders")), ..Default::default() };
+    assert_restricted_to(us.events().read(start).await.map_err(|status| api_error(status).into()), &["eu"]);
+    let admin = client(us).admin();
+    assert_restricted_to(client(us).latest("orders").await, &["eu"]);
+    assert_restricted_to(admin.list_lanes("orders").await, &["eu"]);
+    assert_restricted_to(admin.retention("orders", None).await, &["eu"]);
+    assert_restricted_to(admin.create_group("orders", "mails", StartFrom::Start, None).await, &["eu"]);
+    assert_eq!(admin.list_node_lanes("orders").await.unwrap(), []);
+    assert_eq!(client(eu).admin().list_node_lanes("orders").await.unwrap().len(), 1);
+
+    let durability = Some(v1::Durability { level: v1::durability::Level::Regions.into(), regions: 2 });
+    let result = eu.publish(v1::PublishRequest { durability, ..request }).await;
+    assert_reason(result, Reason::DurabilityUnavailable, "the stream has one region");
+    // The region that lacks the stream is not behind, and can delete the stream.
+    let lag = eu.cluster().get_lag(v1::GetLagRequest::default()).await.unwrap().into_inner();
+    assert_eq!((lag.at_risk.unwrap().events, lag.outbound[0].backlog.unwrap().events), (0, 0));
+    admin.delete_stream("orders").await.unwrap();
+}
+
+/// An unmodified node never makes these calls, so the test makes them for the node of `us`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn source_sends_nothing_to_a_node_of_an_excluded_region() {
+    let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
+    let (us, eu) = (&nodes[0], &nodes[1]);
+    let stream = create_orders(&[client(eu)], stored_in(&["eu"])).await;
+    publish(&client(eu), 1).await;
+    let topology = us.cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap().into_inner();
+    let from = v1::Hello {
+        cluster_uuid: topology.cluster_uuid,
+        min_version: 1,
+        max_version: 1,
+        region: "us".to_owned(),
+        node: 1,
+        disk_uuid: topology.nodes[0].disk_uuid.clone(),
+        boot: 1,
+        incarnation: 1,
+    };
+    let call = Some(v1::ReadCall { from: Some(from), to_node: 2 });
+    let (origin, stream_id) = (Origin::first(RegionId(2)), stream.id);
+    let lane = Some(Lane { stream: StreamId(stream_id), partition: Partition(0), origin }.into());
+    let shard = ShardId { origin, no: ShardNo(stream.shards.unwrap().first.try_into().unwrap()) };
+    let served_calls = async || {
+        let (mut peer, call) = (read_client(eu), || call.clone());
+        let events =
+            peer.read_lane(v1::ReadLaneRequest { call: call(), lane, from: 0, max_bytes: 1024 }).await;
+        let shards = vec![shard.into()];
+        let extents = peer
+            .read_extents(v1::ReadExtentsRequest { call: call(), stream_id, shards, time_ms: None })
+            .await;
+        let origin = Some(origin.into());
+        let ends = v1::ReadOriginEndsRequest { call: call(), stream_id, origin, forwarded: false };
+        let ends = peer.read_origin_ends(ends).await;
+        [events.is_ok(), !extents.unwrap().into_inner().lanes.is_empty(), ends.is_ok()]
+    };
+    assert_eq!(served_calls().await, [false; 3]);
+    client(eu).admin().update_stream("orders", stored_in(&["us", "eu"]), 0).await.unwrap();
+    wait_until("the same calls are served", async || served_calls().await == [true; 3]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_letters_stay_in_the_regions_of_their_stream() {
+    let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
+    let (us, eu) = (client(&nodes[0]), client(&nodes[1]));
+    nodes[1].create_stream("everywhere", 1).await;
+    create_orders(&[eu.clone(), us.clone()], stored_in(&["eu"])).await;
+    publish(&eu, 1).await;
+    let settings = v1::QueueSettings { dead_letters: "everywhere".into(), ..Default::default() };
+    let error = eu.admin().put_queue("orders", "jobs", settings, StartFrom::Start).await.unwrap_err();
+    assert!(error.to_string().contains("cannot use everywhere as the dead-letter stream"), "{error}");
+
+    let mut queues = QueueServiceClient::new(nodes[1].channel.clone());
+    let (stream, group) = (Some(stream_ref("orders")), "jobs".to_owned());
+    let receive = v1::ReceiveRequest {
+        stream: stream.clone(),
+        group: group.clone(),
+        worker: "a".into(),
+        max_events: 1,
+        wait_ms: 20_000,
+        ..Default::default()
+    };
+    let lease = queues.receive(receive).await.unwrap().into_inner().events.remove(0).lease;
+    let outcome = Some(v1::settlement::Outcome::Reject("no".into()));
+    let settlements = vec![v1::Settlement { lease, outcome }];
+    queues.settle(v1::SettleRequest { stream, group, settlements, ..Default::default() }).await.unwrap();
+    for client in [&eu, &us] {
+        wait_until("the dead-letter stream exists", async || {
+            client.admin().get_stream("orders.jobs.dead").await.is_ok()
+        })
+        .await;
+    }
+    wait_for_event(&eu, "orders.jobs.dead").await;
+    assert_restricted_to(us.latest("orders.jobs.dead").await, &["eu"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restricted_tenant_keeps_its_streams_and_groups() {
+    let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
+    let admin = client(&nodes[0]).admin();
+    assert!(admin.create_restricted_tenant("shop", &names(&["mars"])).await.is_err());
+    assert!(admin.list_tenants().await.unwrap().iter().all(|tenant| tenant.name != "shop"));
+    assert_eq!(admin.create_restricted_tenant("shop", &names(&["eu"])).await, Ok(true));
+    assert_eq!(admin.create_restricted_tenant("shop", &names(&["eu"])).await, Ok(false));
+    assert!(admin.create_restricted_tenant("shop", &names(&["us"])).await.is_err());
+
+    let (us, eu) = (in_shop(&client(&nodes[0])), in_shop(&client(&nodes[1])));
+    assert!(us.admin().create_stream("orders", stored_in(&["us"])).await.is_err());
+    create_orders(&[us.clone(), eu.clone()], stored_in(&[])).await;
+    publish(&eu, 1).await;
+    eu.admin().create_group("orders", "mails", StartFrom::Start, Some(GroupScope::Global)).await.unwrap();
+    assert_restricted_to(us.latest("orders").await, &["eu"]);
+    assert_restricted_to(us.admin().list_groups(None).await, &["eu"]);
+    assert_restricted_to(us.admin().delete_stream("orders").await, &["eu"]);
+    let shards = admin.list_shards().await.unwrap().shards;
+    assert!(shards.iter().all(|shard| shard.number < 1024), "{shards:?}");
+
+    admin.set_tenant_regions("shop", &names(&["us", "eu"])).await.unwrap();
+    wait_for_event(&us, "orders").await;
+    wait_until("the group is mirrored", async || {
+        us.admin().list_groups(None).await.is_ok_and(|rows| rows.len() == 1)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failover_publisher_uses_only_the_regions_of_the_stream() {
+    let nodes = TestNode::start_regions(&["us", "eu", "uk"], |_| {}).await;
+    let clients: Vec<Client> = nodes.iter().map(client).collect();
+    create_orders(&clients, stored_in(&["eu", "uk"])).await;
+    let failover = Failover::to(clients[1..].iter().cloned()).after(Duration::from_secs(3600));
+    let publisher =
+        clients[0].failover_publisher("orders", PublisherOptions::default(), failover).await.unwrap();
+    let publish = async || publisher.send(Event::new("x")).await.unwrap().await.unwrap().lane.origin.region;
+    assert_eq!(publish().await, RegionId(2));
+    // The publisher is idle while its region leaves.
+    clients[0].admin().update_stream("orders", stored_in(&["uk"]), 0).await.unwrap();
+    wait_until_erased(&clients[1].admin(), "eu").await;
+    assert_eq!(publish().await, RegionId(3));
+}
+
+/// Returns the sorted names of the topics that the node lists, without Kafka's internal ones.
+async fn listed_topics(kafka: &mut KafkaClient) -> Vec<String> {
+    let topics = kafka.call(12, MetadataRequest::default().with_topics(None)).await.topics;
+    topics
+        .into_iter()
+        .filter(|topic| !topic.is_internal)
+        .map(|topic| topic.name.unwrap().to_string())
+        .collect()
+}
+
+async fn wait_for_batches(kafka: &mut KafkaClient, topic: &'static str, count: usize) {
+    let description = format!("{topic} has {count} batches");
+    wait_until(&description, async || {
+        kafka.fetch(topic, 0).await.is_ok_and(|batches| batches.len() == count)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kafka_topics_follow_the_restrictions_of_two_tenants() {
+    let nodes = TestNode::start_regions(&["us", "eu", "uk"], |config| {
+        config.auth.required = true;
+        add_kafka_listener(config);
+    })
+    .await;
+    let owner_key = read_owner_key(&nodes[0]);
+    let owners: Vec<Client> = nodes.iter().map(|node| client_with_key(node, &owner_key)).collect();
+    owners[0].admin().create_restricted_tenant("shop", &names(&["us", "eu"])).await.unwrap();
+    let shop_key = create_service_account(&owners[0].admin(), "shop", &[("developer", "shop/*")]).await;
+    let shops: Vec<Client> = nodes.iter().map(|node| in_shop(&client_with_key(node, &shop_key))).collect();
+    create_orders(&shops, stored_in(&[])).await;
+    create_orders(&owners, stored_in(&["eu", "uk"])).await;
+    // The number of batches identifies a lane.
+    for (client, count) in [(&owners[1], 1), (&owners[2], 2), (&shops[0], 3), (&shops[1], 4)] {
+        publish(client, count).await;
+    }
+    for (key, regions, topics, absent_topic) in [
+        (&owner_key, [1, 2], [("eu.orders", 1), ("uk.orders", 2), ("eu-v1.orders", 1)], "us.orders"),
+        (&shop_key, [0, 1], [("us.orders", 3), ("eu.orders", 4), ("eu-v1.orders", 4)], "uk.orders"),
+    ] {
+        for region in regions {
+            let mut kafka = connect(&nodes[region], key).await;
+            for (topic, count) in topics {
+                wait_for_batches(&mut kafka, topic, count).await;
+            }
+            assert_eq!(kafka.fetch(absent_topic, 0).await, Err(ResponseError::UnknownTopicOrPartition));
+        }
+    }
+    assert_eq!(listed_topics(&mut connect(&nodes[1], &owner_key).await).await, ["orders", "uk.orders"]);
+    assert_eq!(listed_topics(&mut connect(&nodes[1], &shop_key).await).await, ["orders", "us.orders"]);
+
+    for (node, key, allowed) in [(&nodes[0], &owner_key, "eu, uk"), (&nodes[2], &shop_key, "us, eu")] {
+        let mut kafka = connect(node, key).await;
+        assert_eq!(listed_topics(&mut kafka).await, [""; 0]);
+        for topic in ["orders", "eu.orders", "eu-v1.orders"] {
+            assert_eq!(kafka.fetch(topic, 0).await, Err(ResponseError::TopicAuthorizationFailed), "{topic}");
+        }
+        let partition = PartitionProduceData::default().with_records(Some(batch_of(&["x"], None)));
+        let topic = TopicProduceData::default()
+            .with_name(to_topic_name("orders"))
+            .with_partition_data(vec![partition]);
+        let response =
+            kafka.call(9, ProduceRequest::default().with_acks(-1).with_topic_data(vec![topic])).await;
+        let partition = &response.responses[0].partition_responses[0];
+        assert_eq!(partition.error_code, ResponseError::PolicyViolation.code());
+        assert!(partition.error_message.as_ref().unwrap().contains(allowed), "{partition:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kafka_topics_outlive_regions_that_leave_the_stream_or_the_cluster() {
+    let nodes = TestNode::start_regions(&["us", "eu", "uk"], add_kafka_listener).await;
+    let clients: Vec<Client> = nodes.iter().map(client).collect();
+    create_orders(&clients, stored_in(&["eu", "uk"])).await;
+    publish(&clients[1], 1).await;
+    publish(&clients[2], 2).await;
+    let admin = clients[0].admin();
+    admin.update_stream("orders", stored_in(&["us", "uk"]), 0).await.unwrap();
+    wait_until_erased(&clients[1].admin(), "eu").await;
+    let removal = v1::RemoveRegionRequest { name: "uk".into(), ..Default::default() };
+    wait_until("the removal starts", async || {
+        nodes[0].topology().remove_region(removal.clone()).await.is_ok()
+    })
+    .await;
+    nodes[0].wait_for_region_state("uk", v1::RegionState::Removed).await;
+
+    let mut kafka = KafkaClient::connect(&nodes[0]).await;
+    for (topic, count) in [("eu.orders", 1), ("eu-v1.orders", 1), ("uk.orders", 2), ("uk-v1.orders", 2)] {
+        wait_for_batches(&mut kafka, topic, count).await;
+    }
+    assert_eq!(listed_topics(&mut kafka).await, ["eu.orders", "orders", "uk.orders"]);
+    let mut kafka = KafkaClient::connect(&nodes[1]).await;
+    assert_eq!(kafka.fetch("eu.orders", 0).await, Err(ResponseError::TopicAuthorizationFailed));
+}

@@ -35,6 +35,7 @@ mod recreated;
 mod rejections;
 mod remote_reads;
 mod remove_region;
+mod residency;
 mod restart;
 mod services;
 mod shard_sets;

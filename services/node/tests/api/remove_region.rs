@@ -53,7 +53,7 @@ async fn set_paused(us: &TestNode, paused: bool) {
 
 /// Returns the number of events of stream `a` from `origin` that the node stores.
 async fn events_from(node: &TestNode, origin: &str) -> u64 {
-    let request = v1::ListLanesRequest { stream: Some(stream_ref("a")) };
+    let request = v1::ListLanesRequest { stream: Some(stream_ref("a")), this_node_only: false };
     let lanes = node
         .cluster()
         .list_lanes(request)

@@ -53,6 +53,8 @@ const STREAM_RECREATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The configuration of a [`PublisherCore`].
 #[derive(Clone, Debug)]
 pub(crate) struct Settings {
+    /// Whether the publisher has other regions to fail over to.
+    pub(crate) can_fail_over: bool,
     pub(crate) stream: StreamRef,
     /// The ID of the stream. It changes if the stream is deleted and recreated under the same name.
     pub(crate) stream_id: StreamId,
@@ -526,6 +528,11 @@ impl<W: Waiters> PublisherCore<W> {
                 // Do not count this attempt, because it cannot have stored the batch.
                 batch.attempts -= 1;
                 return self.on_stream_recreated(now, index, error);
+            }
+            // The region has left the stream. Keep the batch for the next region.
+            Fault::Rejected(error) if self.settings.can_fail_over && error.allowed_regions().is_some() => {
+                batch.attempts -= 1;
+                return self.schedule_retry(now, index, Some(self.settings.max_backoff), error.to_string());
             }
             Fault::Rejected(error) if error.reason == Reason::StreamNotFound => {
                 batch.attempts -= 1;

@@ -6,9 +6,9 @@
 
 use std::time::Instant;
 
-use meridian_wire::Reason;
 use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
 use meridian_wire::v1::{self, PublishBatchesResponse};
+use meridian_wire::{ALLOWED_REGIONS_DETAIL_KEY, Reason};
 
 use super::super::error::{PublishError, Stored};
 use super::super::partition::{DroppedBatch, Partition};
@@ -45,8 +45,10 @@ impl RegionHealth {
     pub(super) fn on_response(&mut self, now: Instant, response: &PublishBatchesResponse) {
         let is_out_of_service = match &response.result {
             Some(BatchOutcome::Error(error)) => {
-                self.is_closed |= is_closed(error);
-                REGION_UNAVAILABLE_REASONS.iter().any(|reason| error.reason == reason.as_str())
+                let has_left_stream = error.metadata.contains_key(ALLOWED_REGIONS_DETAIL_KEY);
+                self.is_closed |= has_left_stream || is_closed(error);
+                has_left_stream
+                    || REGION_UNAVAILABLE_REASONS.iter().any(|reason| error.reason == reason.as_str())
             }
             _ => false,
         };

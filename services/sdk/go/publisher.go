@@ -68,6 +68,8 @@ type Publisher struct {
 	ended   chan struct{}
 	// The stream's maximum event size when the publisher was created.
 	eventLimit int
+	// Whether the stream has its own shards. Only such a stream can be restricted to regions, now or later.
+	mayBeRestricted bool
 	// Time without a response from the region before the publisher fails over, if the settings name several regions.
 	failoverTimeout time.Duration
 	// Minimum time for which sequence errors are retried.
@@ -98,9 +100,11 @@ type Publisher struct {
 	isAddingPartitions bool
 	pendingSwitch      *logSwitch
 	failed             error
-	failures           failures
-	isClosing          bool
-	idle               chan struct{}
+	// The last rejection from a region that is being removed, or that does not store the stream.
+	excludedBy *Error
+	failures   failures
+	isClosing  bool
+	idle       chan struct{}
 }
 
 // attempt is an in-flight publish request.
@@ -148,6 +152,7 @@ func (c *Client) NewPublisher(ctx context.Context, stream string, options Publis
 		ended:               make(chan struct{}),
 		wakeup:              make(chan struct{}, 1),
 		eventLimit:          eventSizeLimit(row.GetStream().GetSettings().GetLabels()),
+		mayBeRestricted:     row.GetStream().GetShards() != nil,
 		failoverTimeout:     regionFailoverTimeout,
 		sequenceRetryPeriod: sequenceRetryPeriod,
 		streamID:            row.GetStream().GetId(),
@@ -393,6 +398,8 @@ func (p *Publisher) onRejected(now time.Time, partition int, batch *batch, err *
 		for index := range p.lanes {
 			p.failPartition(now, index, err)
 		}
+	case err.excludesRegion():
+		p.onExcluded(now, batch, err)
 	case err.isRetryable():
 		p.retryableErrors++
 		lane.sequenceErrors = 0

@@ -1,4 +1,4 @@
-// Runs a publisher's sender goroutine, which reconnects and fails over between regions.
+// Runs a publisher's sender goroutine, which sends batches and reconnects.
 
 package meridian
 
@@ -17,11 +17,8 @@ import (
 	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-const (
-	regionFailoverTimeout = 10 * time.Second
-	// Number of consecutive retryable rejections after which the publisher switches to another node of the region.
-	maxRetryableErrors = 8
-)
+// Number of consecutive retryable rejections after which the publisher switches to another node of the region.
+const maxRetryableErrors = 8
 
 // run is the sender goroutine. It sends batches, reconnecting as needed, until the publisher stops.
 func (p *Publisher) run() {
@@ -51,7 +48,10 @@ func (p *Publisher) run() {
 			if nodeRegion != region {
 				continue
 			}
-			hasResponse, err = p.sendTo(node)
+			// A draining region still tells whether it has stored a batch.
+			if err = p.checkRegion(node, region, meridianv1.StreamRegion_STATE_ACTIVE, meridianv1.StreamRegion_STATE_DRAINING); err == nil {
+				hasResponse, err = p.sendTo(node)
+			}
 		}
 		p.mu.Lock()
 		p.onDisconnected()
@@ -59,7 +59,13 @@ func (p *Publisher) run() {
 		if p.ctx.Err() != nil {
 			return
 		}
-		last := p.client.handleError(node, errorOf(err, nil), sentKey)
+		last := errorOf(err, nil)
+		if !last.excludesRegion() {
+			last = p.client.handleError(node, last, sentKey)
+		} else if other, found := p.failOver(region, last); found {
+			region, wait, lostSince = other, backoff{}, time.Time{}
+			continue
+		}
 		if trustErr := p.client.nodes.trustError(); trustErr != nil {
 			last = trustErr
 		}
@@ -77,12 +83,8 @@ func (p *Publisher) run() {
 			lostSince = time.Now()
 		}
 		if !lostSince.IsZero() && time.Since(lostSince) >= p.failoverTimeout {
-			if other, found := p.otherRegion(region); found {
+			if other, found := p.failOver(region, last); found {
 				region, lostSince = other, time.Time{}
-				p.mu.Lock()
-				p.startSwitch(&logSwitch{partitions: p.keyPartitions, cause: last, republish: p.options.RepeatElsewhere})
-				p.repartition(time.Now())
-				p.mu.Unlock()
 				continue
 			}
 		}
@@ -90,19 +92,6 @@ func (p *Publisher) run() {
 			sleep(p.ctx, max(wait.next(), last.RetryAfter))
 		}
 	}
-}
-
-// otherRegion returns another region that has a reachable node.
-func (p *Publisher) otherRegion(lost string) (string, bool) {
-	for _, node := range p.client.nodes.outsideRegion(lost) {
-		if _, err := p.client.fetchTopology(p.ctx, node); err != nil {
-			continue
-		}
-		if region, _ := p.client.nodes.regionOf(node); region != lost {
-			return region, true
-		}
-	}
-	return "", false
 }
 
 // waitForWork waits until events are pending. It returns false if the publisher has stopped.
@@ -205,6 +194,10 @@ func (p *Publisher) send(ctx context.Context, stream publishStream, recvErr chan
 			p.mu.Unlock()
 			// Reconnect, even if the node still answers other calls.
 			return errUnresponsive
+		}
+		if err := p.takeExclusion(); err != nil {
+			p.mu.Unlock()
+			return err
 		}
 		if p.needsSession() {
 			p.mu.Unlock()

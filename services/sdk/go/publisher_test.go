@@ -42,6 +42,9 @@ type fakeNode struct {
 	awaitCalls, mirroredAfter int
 	// If set, the node stores one more batch, then disconnects and forgets its producers.
 	restartAfterNext atomic.Bool
+	// If set, the node rejects batches as a region does that is being removed.
+	isClosed      atomic.Bool
+	streamRegions []*meridianv1.StreamRegion
 }
 
 type fakeLane struct {
@@ -57,7 +60,11 @@ type fakeBatch struct {
 func (n *fakeNode) GetStream(context.Context, *meridianv1.GetStreamRequest) (*meridianv1.GetStreamResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return &meridianv1.GetStreamResponse{Stream: &meridianv1.Stream{Id: 1, Settings: &meridianv1.StreamSettings{Partitions: n.partitions}}}, nil
+	stream := &meridianv1.Stream{Id: 1, Regions: n.streamRegions, Settings: &meridianv1.StreamSettings{Partitions: n.partitions}}
+	if n.streamRegions != nil {
+		stream.Shards = &meridianv1.ShardRange{First: 1024, Count: 1}
+	}
+	return &meridianv1.GetStreamResponse{Stream: stream}, nil
 }
 
 func (n *fakeNode) WhoAmI(context.Context, *meridianv1.WhoAmIRequest) (*meridianv1.WhoAmIResponse, error) {
@@ -143,6 +150,10 @@ func (n *fakeNode) appendBatch(request *meridianv1.PublishBatchesRequest) *merid
 	reject := func(reason string, code codes.Code) *meridianv1.PublishBatchesResponse {
 		metadata := map[string]string{"partitions": strconv.Itoa(int(n.partitions))}
 		response.Result = &meridianv1.PublishBatchesResponse_Error{Error: &meridianv1.Error{Reason: reason, Code: uint32(code), Metadata: metadata}}
+		return response
+	}
+	if n.isClosed.Load() {
+		reject(ReasonNotReady, codes.Unavailable).GetError().Metadata[closedDetail] = "true"
 		return response
 	}
 	if n.injectFault(30) {

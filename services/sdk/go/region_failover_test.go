@@ -10,6 +10,8 @@ import (
 	"strconv"
 	"testing"
 	"time"
+
+	"meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
 // failoverScenario is a scenario in services/sdk/scenarios/publishing. The README there describes the format.
@@ -132,4 +134,71 @@ func (n *fakeNode) numbers(t *testing.T) (numbers []int) {
 		numbers = append(numbers, number)
 	}
 	return numbers
+}
+
+// publishNumbers publishes the numbers from first to before end to partition 0, all at once.
+func publishNumbers(t *testing.T, publisher *Publisher, first, end int) error {
+	var deliveries []Delivery
+	for number := first; number < end; number++ {
+		delivery, err := publisher.Send(t.Context(), Event{Partition: new(uint32), Value: fmt.Append(nil, number)})
+		if err != nil {
+			return err
+		}
+		deliveries = append(deliveries, delivery)
+	}
+	for _, delivery := range deliveries {
+		if _, err := delivery.Wait(t.Context()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// publisherFor serves the nodes, and returns a publisher that never fails over because of a timeout.
+func publisherFor(t *testing.T, nodes ...*fakeNode) *Publisher {
+	var endpoints []string
+	for _, node := range nodes {
+		endpoint, _ := node.serve(t)
+		endpoints = append(endpoints, endpoint)
+	}
+	publisher, err := mustConnect(t, Settings{Endpoints: endpoints}).NewPublisher(t.Context(), "s", PublisherOptions{BatchBytes: 1})
+	if err != nil {
+		t.Fatal(err)
+	}
+	publisher.failoverTimeout = time.Hour
+	return publisher
+}
+
+func TestPublisherLeavesDrainingRegionWithoutErrors(t *testing.T) {
+	us, eu := newReliableNode(1, "us"), newReliableNode(1, "eu")
+	publisher := publisherFor(t, us, eu)
+	if err := publishNumbers(t, publisher, 0, 2); err != nil {
+		t.Fatal(err)
+	}
+	us.isClosed.Store(true)
+	if err := publishNumbers(t, publisher, 2, 9); err != nil {
+		t.Fatal(err)
+	}
+	if inUS, inEU := us.numbers(t), eu.numbers(t); !slices.Equal(inUS, []int{0, 1}) || !slices.Equal(inEU, []int{2, 3, 4, 5, 6, 7, 8}) {
+		t.Errorf("us holds %v, and eu holds %v", inUS, inEU)
+	}
+}
+
+func TestPublisherSendsRestrictedEventsOnlyToAllowedRegions(t *testing.T) {
+	restrictedNode := func(region string) *fakeNode {
+		node := newReliableNode(1, region)
+		node.streamRegions = []*meridianv1.StreamRegion{{Name: "eu", State: meridianv1.StreamRegion_STATE_ACTIVE}}
+		return node
+	}
+	us, ap, eu := restrictedNode("us"), restrictedNode("ap"), restrictedNode("eu")
+	if err := publishNumbers(t, publisherFor(t, us, ap, eu), 0, 3); err != nil {
+		t.Fatal(err)
+	}
+	var rejection *Error
+	if err := publishNumbers(t, publisherFor(t, us, ap), 3, 4); !errors.As(err, &rejection) || !slices.Equal(rejection.AllowedRegions(), []string{"eu"}) {
+		t.Errorf("the error does not name the allowed regions: %v", err)
+	}
+	if elsewhere := us.stored() + ap.stored(); elsewhere > 0 || !slices.Equal(eu.numbers(t), []int{0, 1, 2}) {
+		t.Errorf("eu holds %v, and the other regions hold %d events", eu.numbers(t), elsewhere)
+	}
 }

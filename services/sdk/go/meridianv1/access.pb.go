@@ -284,8 +284,10 @@ func (x *CheckAccessResponse) GetSmallestRole() string {
 
 // A namespace for streams, to which grants and quotas can apply.
 type Tenant struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The regions that store the tenant's data, or once did. Empty if the tenant is not restricted.
+	Regions       []*StreamRegion `protobuf:"bytes,50,rep,name=regions,proto3" json:"regions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -327,6 +329,105 @@ func (x *Tenant) GetName() string {
 	return ""
 }
 
+func (x *Tenant) GetRegions() []*StreamRegion {
+	if x != nil {
+		return x.Regions
+	}
+	return nil
+}
+
+// Request message for `SetTenantRegions`.
+type SetTenantRegionsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the tenant.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Empty for all regions.
+	Regions       []string `protobuf:"bytes,2,rep,name=regions,proto3" json:"regions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetTenantRegionsRequest) Reset() {
+	*x = SetTenantRegionsRequest{}
+	mi := &file_meridian_v1_access_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetTenantRegionsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetTenantRegionsRequest) ProtoMessage() {}
+
+func (x *SetTenantRegionsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_access_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetTenantRegionsRequest.ProtoReflect.Descriptor instead.
+func (*SetTenantRegionsRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *SetTenantRegionsRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *SetTenantRegionsRequest) GetRegions() []string {
+	if x != nil {
+		return x.Regions
+	}
+	return nil
+}
+
+// Response message for `SetTenantRegions`.
+type SetTenantRegionsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetTenantRegionsResponse) Reset() {
+	*x = SetTenantRegionsResponse{}
+	mi := &file_meridian_v1_access_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetTenantRegionsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetTenantRegionsResponse) ProtoMessage() {}
+
+func (x *SetTenantRegionsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_access_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetTenantRegionsResponse.ProtoReflect.Descriptor instead.
+func (*SetTenantRegionsResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{6}
+}
+
 // Request message for `CreateTenant`.
 type CreateTenantRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -337,7 +438,7 @@ type CreateTenantRequest struct {
 
 func (x *CreateTenantRequest) Reset() {
 	*x = CreateTenantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[5]
+	mi := &file_meridian_v1_access_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -349,7 +450,7 @@ func (x *CreateTenantRequest) String() string {
 func (*CreateTenantRequest) ProtoMessage() {}
 
 func (x *CreateTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[5]
+	mi := &file_meridian_v1_access_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -362,7 +463,7 @@ func (x *CreateTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTenantRequest.ProtoReflect.Descriptor instead.
 func (*CreateTenantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{5}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *CreateTenantRequest) GetName() string {
@@ -383,7 +484,7 @@ type CreateTenantResponse struct {
 
 func (x *CreateTenantResponse) Reset() {
 	*x = CreateTenantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[6]
+	mi := &file_meridian_v1_access_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -395,7 +496,7 @@ func (x *CreateTenantResponse) String() string {
 func (*CreateTenantResponse) ProtoMessage() {}
 
 func (x *CreateTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[6]
+	mi := &file_meridian_v1_access_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -408,7 +509,7 @@ func (x *CreateTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTenantResponse.ProtoReflect.Descriptor instead.
 func (*CreateTenantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{6}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *CreateTenantResponse) GetCreated() bool {
@@ -431,7 +532,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[7]
+	mi := &file_meridian_v1_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -443,7 +544,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[7]
+	mi := &file_meridian_v1_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -456,7 +557,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{7}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ListTenantsRequest) GetPageSize() uint32 {
@@ -485,7 +586,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[8]
+	mi := &file_meridian_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -497,7 +598,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[8]
+	mi := &file_meridian_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -510,7 +611,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{8}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*Tenant {
@@ -537,7 +638,7 @@ type DeleteTenantRequest struct {
 
 func (x *DeleteTenantRequest) Reset() {
 	*x = DeleteTenantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[9]
+	mi := &file_meridian_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -549,7 +650,7 @@ func (x *DeleteTenantRequest) String() string {
 func (*DeleteTenantRequest) ProtoMessage() {}
 
 func (x *DeleteTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[9]
+	mi := &file_meridian_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -562,7 +663,7 @@ func (x *DeleteTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTenantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DeleteTenantRequest) GetName() string {
@@ -583,7 +684,7 @@ type DeleteTenantResponse struct {
 
 func (x *DeleteTenantResponse) Reset() {
 	*x = DeleteTenantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[10]
+	mi := &file_meridian_v1_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -595,7 +696,7 @@ func (x *DeleteTenantResponse) String() string {
 func (*DeleteTenantResponse) ProtoMessage() {}
 
 func (x *DeleteTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[10]
+	mi := &file_meridian_v1_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -608,7 +709,7 @@ func (x *DeleteTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTenantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeleteTenantResponse) GetDeleted() bool {
@@ -632,7 +733,7 @@ type ServiceAccount struct {
 
 func (x *ServiceAccount) Reset() {
 	*x = ServiceAccount{}
-	mi := &file_meridian_v1_access_proto_msgTypes[11]
+	mi := &file_meridian_v1_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -644,7 +745,7 @@ func (x *ServiceAccount) String() string {
 func (*ServiceAccount) ProtoMessage() {}
 
 func (x *ServiceAccount) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[11]
+	mi := &file_meridian_v1_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -657,7 +758,7 @@ func (x *ServiceAccount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServiceAccount.ProtoReflect.Descriptor instead.
 func (*ServiceAccount) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{11}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ServiceAccount) GetName() string {
@@ -697,7 +798,7 @@ type CreateServiceAccountRequest struct {
 
 func (x *CreateServiceAccountRequest) Reset() {
 	*x = CreateServiceAccountRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[12]
+	mi := &file_meridian_v1_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -709,7 +810,7 @@ func (x *CreateServiceAccountRequest) String() string {
 func (*CreateServiceAccountRequest) ProtoMessage() {}
 
 func (x *CreateServiceAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[12]
+	mi := &file_meridian_v1_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -722,7 +823,7 @@ func (x *CreateServiceAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateServiceAccountRequest.ProtoReflect.Descriptor instead.
 func (*CreateServiceAccountRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CreateServiceAccountRequest) GetName() string {
@@ -757,7 +858,7 @@ type CreateServiceAccountResponse struct {
 
 func (x *CreateServiceAccountResponse) Reset() {
 	*x = CreateServiceAccountResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[13]
+	mi := &file_meridian_v1_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -769,7 +870,7 @@ func (x *CreateServiceAccountResponse) String() string {
 func (*CreateServiceAccountResponse) ProtoMessage() {}
 
 func (x *CreateServiceAccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[13]
+	mi := &file_meridian_v1_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -782,7 +883,7 @@ func (x *CreateServiceAccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateServiceAccountResponse.ProtoReflect.Descriptor instead.
 func (*CreateServiceAccountResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CreateServiceAccountResponse) GetChanged() bool {
@@ -805,7 +906,7 @@ type ListServiceAccountsRequest struct {
 
 func (x *ListServiceAccountsRequest) Reset() {
 	*x = ListServiceAccountsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[14]
+	mi := &file_meridian_v1_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -817,7 +918,7 @@ func (x *ListServiceAccountsRequest) String() string {
 func (*ListServiceAccountsRequest) ProtoMessage() {}
 
 func (x *ListServiceAccountsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[14]
+	mi := &file_meridian_v1_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -830,7 +931,7 @@ func (x *ListServiceAccountsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServiceAccountsRequest.ProtoReflect.Descriptor instead.
 func (*ListServiceAccountsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListServiceAccountsRequest) GetPageSize() uint32 {
@@ -859,7 +960,7 @@ type ListServiceAccountsResponse struct {
 
 func (x *ListServiceAccountsResponse) Reset() {
 	*x = ListServiceAccountsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[15]
+	mi := &file_meridian_v1_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -871,7 +972,7 @@ func (x *ListServiceAccountsResponse) String() string {
 func (*ListServiceAccountsResponse) ProtoMessage() {}
 
 func (x *ListServiceAccountsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[15]
+	mi := &file_meridian_v1_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -884,7 +985,7 @@ func (x *ListServiceAccountsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServiceAccountsResponse.ProtoReflect.Descriptor instead.
 func (*ListServiceAccountsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListServiceAccountsResponse) GetServiceAccounts() []*ServiceAccount {
@@ -912,7 +1013,7 @@ type DeleteServiceAccountRequest struct {
 
 func (x *DeleteServiceAccountRequest) Reset() {
 	*x = DeleteServiceAccountRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[16]
+	mi := &file_meridian_v1_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -924,7 +1025,7 @@ func (x *DeleteServiceAccountRequest) String() string {
 func (*DeleteServiceAccountRequest) ProtoMessage() {}
 
 func (x *DeleteServiceAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[16]
+	mi := &file_meridian_v1_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -937,7 +1038,7 @@ func (x *DeleteServiceAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteServiceAccountRequest.ProtoReflect.Descriptor instead.
 func (*DeleteServiceAccountRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DeleteServiceAccountRequest) GetName() string {
@@ -958,7 +1059,7 @@ type DeleteServiceAccountResponse struct {
 
 func (x *DeleteServiceAccountResponse) Reset() {
 	*x = DeleteServiceAccountResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[17]
+	mi := &file_meridian_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -970,7 +1071,7 @@ func (x *DeleteServiceAccountResponse) String() string {
 func (*DeleteServiceAccountResponse) ProtoMessage() {}
 
 func (x *DeleteServiceAccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[17]
+	mi := &file_meridian_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -983,7 +1084,7 @@ func (x *DeleteServiceAccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteServiceAccountResponse.ProtoReflect.Descriptor instead.
 func (*DeleteServiceAccountResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DeleteServiceAccountResponse) GetDeleted() bool {
@@ -1008,7 +1109,7 @@ type HomeTenant struct {
 
 func (x *HomeTenant) Reset() {
 	*x = HomeTenant{}
-	mi := &file_meridian_v1_access_proto_msgTypes[18]
+	mi := &file_meridian_v1_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1020,7 +1121,7 @@ func (x *HomeTenant) String() string {
 func (*HomeTenant) ProtoMessage() {}
 
 func (x *HomeTenant) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[18]
+	mi := &file_meridian_v1_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1033,7 +1134,7 @@ func (x *HomeTenant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HomeTenant.ProtoReflect.Descriptor instead.
 func (*HomeTenant) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *HomeTenant) GetPrincipal() string {
@@ -1068,7 +1169,7 @@ type SetHomeTenantRequest struct {
 
 func (x *SetHomeTenantRequest) Reset() {
 	*x = SetHomeTenantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[19]
+	mi := &file_meridian_v1_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1080,7 +1181,7 @@ func (x *SetHomeTenantRequest) String() string {
 func (*SetHomeTenantRequest) ProtoMessage() {}
 
 func (x *SetHomeTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[19]
+	mi := &file_meridian_v1_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1093,7 +1194,7 @@ func (x *SetHomeTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetHomeTenantRequest.ProtoReflect.Descriptor instead.
 func (*SetHomeTenantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SetHomeTenantRequest) GetHomeTenant() *HomeTenant {
@@ -1114,7 +1215,7 @@ type SetHomeTenantResponse struct {
 
 func (x *SetHomeTenantResponse) Reset() {
 	*x = SetHomeTenantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[20]
+	mi := &file_meridian_v1_access_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1126,7 +1227,7 @@ func (x *SetHomeTenantResponse) String() string {
 func (*SetHomeTenantResponse) ProtoMessage() {}
 
 func (x *SetHomeTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[20]
+	mi := &file_meridian_v1_access_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1139,7 +1240,7 @@ func (x *SetHomeTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetHomeTenantResponse.ProtoReflect.Descriptor instead.
 func (*SetHomeTenantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SetHomeTenantResponse) GetChanged() bool {
@@ -1162,7 +1263,7 @@ type ListHomeTenantsRequest struct {
 
 func (x *ListHomeTenantsRequest) Reset() {
 	*x = ListHomeTenantsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[21]
+	mi := &file_meridian_v1_access_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1174,7 +1275,7 @@ func (x *ListHomeTenantsRequest) String() string {
 func (*ListHomeTenantsRequest) ProtoMessage() {}
 
 func (x *ListHomeTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[21]
+	mi := &file_meridian_v1_access_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1187,7 +1288,7 @@ func (x *ListHomeTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListHomeTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListHomeTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListHomeTenantsRequest) GetPageSize() uint32 {
@@ -1216,7 +1317,7 @@ type ListHomeTenantsResponse struct {
 
 func (x *ListHomeTenantsResponse) Reset() {
 	*x = ListHomeTenantsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[22]
+	mi := &file_meridian_v1_access_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1228,7 +1329,7 @@ func (x *ListHomeTenantsResponse) String() string {
 func (*ListHomeTenantsResponse) ProtoMessage() {}
 
 func (x *ListHomeTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[22]
+	mi := &file_meridian_v1_access_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1241,7 +1342,7 @@ func (x *ListHomeTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListHomeTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListHomeTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListHomeTenantsResponse) GetHomeTenants() []*HomeTenant {
@@ -1277,7 +1378,7 @@ type ApiKey struct {
 
 func (x *ApiKey) Reset() {
 	*x = ApiKey{}
-	mi := &file_meridian_v1_access_proto_msgTypes[23]
+	mi := &file_meridian_v1_access_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1289,7 +1390,7 @@ func (x *ApiKey) String() string {
 func (*ApiKey) ProtoMessage() {}
 
 func (x *ApiKey) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[23]
+	mi := &file_meridian_v1_access_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1302,7 +1403,7 @@ func (x *ApiKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApiKey.ProtoReflect.Descriptor instead.
 func (*ApiKey) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ApiKey) GetId() string {
@@ -1353,7 +1454,7 @@ type CreateApiKeyRequest struct {
 
 func (x *CreateApiKeyRequest) Reset() {
 	*x = CreateApiKeyRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[24]
+	mi := &file_meridian_v1_access_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1365,7 +1466,7 @@ func (x *CreateApiKeyRequest) String() string {
 func (*CreateApiKeyRequest) ProtoMessage() {}
 
 func (x *CreateApiKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[24]
+	mi := &file_meridian_v1_access_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1378,7 +1479,7 @@ func (x *CreateApiKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateApiKeyRequest.ProtoReflect.Descriptor instead.
 func (*CreateApiKeyRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *CreateApiKeyRequest) GetPrincipal() string {
@@ -1407,7 +1508,7 @@ type CreateApiKeyResponse struct {
 
 func (x *CreateApiKeyResponse) Reset() {
 	*x = CreateApiKeyResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[25]
+	mi := &file_meridian_v1_access_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1419,7 +1520,7 @@ func (x *CreateApiKeyResponse) String() string {
 func (*CreateApiKeyResponse) ProtoMessage() {}
 
 func (x *CreateApiKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[25]
+	mi := &file_meridian_v1_access_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1432,7 +1533,7 @@ func (x *CreateApiKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateApiKeyResponse.ProtoReflect.Descriptor instead.
 func (*CreateApiKeyResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CreateApiKeyResponse) GetKey() *ApiKey {
@@ -1462,7 +1563,7 @@ type ListApiKeysRequest struct {
 
 func (x *ListApiKeysRequest) Reset() {
 	*x = ListApiKeysRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[26]
+	mi := &file_meridian_v1_access_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1474,7 +1575,7 @@ func (x *ListApiKeysRequest) String() string {
 func (*ListApiKeysRequest) ProtoMessage() {}
 
 func (x *ListApiKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[26]
+	mi := &file_meridian_v1_access_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1487,7 +1588,7 @@ func (x *ListApiKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListApiKeysRequest.ProtoReflect.Descriptor instead.
 func (*ListApiKeysRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{26}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListApiKeysRequest) GetPageSize() uint32 {
@@ -1516,7 +1617,7 @@ type ListApiKeysResponse struct {
 
 func (x *ListApiKeysResponse) Reset() {
 	*x = ListApiKeysResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[27]
+	mi := &file_meridian_v1_access_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1528,7 +1629,7 @@ func (x *ListApiKeysResponse) String() string {
 func (*ListApiKeysResponse) ProtoMessage() {}
 
 func (x *ListApiKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[27]
+	mi := &file_meridian_v1_access_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1541,7 +1642,7 @@ func (x *ListApiKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListApiKeysResponse.ProtoReflect.Descriptor instead.
 func (*ListApiKeysResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{27}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ListApiKeysResponse) GetKeys() []*ApiKey {
@@ -1569,7 +1670,7 @@ type RevokeApiKeyRequest struct {
 
 func (x *RevokeApiKeyRequest) Reset() {
 	*x = RevokeApiKeyRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[28]
+	mi := &file_meridian_v1_access_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1581,7 +1682,7 @@ func (x *RevokeApiKeyRequest) String() string {
 func (*RevokeApiKeyRequest) ProtoMessage() {}
 
 func (x *RevokeApiKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[28]
+	mi := &file_meridian_v1_access_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1594,7 +1695,7 @@ func (x *RevokeApiKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeApiKeyRequest.ProtoReflect.Descriptor instead.
 func (*RevokeApiKeyRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{28}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RevokeApiKeyRequest) GetId() string {
@@ -1615,7 +1716,7 @@ type RevokeApiKeyResponse struct {
 
 func (x *RevokeApiKeyResponse) Reset() {
 	*x = RevokeApiKeyResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[29]
+	mi := &file_meridian_v1_access_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1627,7 +1728,7 @@ func (x *RevokeApiKeyResponse) String() string {
 func (*RevokeApiKeyResponse) ProtoMessage() {}
 
 func (x *RevokeApiKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[29]
+	mi := &file_meridian_v1_access_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1640,7 +1741,7 @@ func (x *RevokeApiKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeApiKeyResponse.ProtoReflect.Descriptor instead.
 func (*RevokeApiKeyResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{29}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RevokeApiKeyResponse) GetRevoked() bool {
@@ -1662,7 +1763,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_meridian_v1_access_proto_msgTypes[30]
+	mi := &file_meridian_v1_access_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1674,7 +1775,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[30]
+	mi := &file_meridian_v1_access_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1687,7 +1788,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{30}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Grant) GetPrincipal() string {
@@ -1721,7 +1822,7 @@ type CreateGrantRequest struct {
 
 func (x *CreateGrantRequest) Reset() {
 	*x = CreateGrantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[31]
+	mi := &file_meridian_v1_access_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1733,7 +1834,7 @@ func (x *CreateGrantRequest) String() string {
 func (*CreateGrantRequest) ProtoMessage() {}
 
 func (x *CreateGrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[31]
+	mi := &file_meridian_v1_access_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1746,7 +1847,7 @@ func (x *CreateGrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateGrantRequest.ProtoReflect.Descriptor instead.
 func (*CreateGrantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{31}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *CreateGrantRequest) GetGrant() *Grant {
@@ -1767,7 +1868,7 @@ type CreateGrantResponse struct {
 
 func (x *CreateGrantResponse) Reset() {
 	*x = CreateGrantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[32]
+	mi := &file_meridian_v1_access_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1779,7 +1880,7 @@ func (x *CreateGrantResponse) String() string {
 func (*CreateGrantResponse) ProtoMessage() {}
 
 func (x *CreateGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[32]
+	mi := &file_meridian_v1_access_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1792,7 +1893,7 @@ func (x *CreateGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateGrantResponse.ProtoReflect.Descriptor instead.
 func (*CreateGrantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{32}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CreateGrantResponse) GetCreated() bool {
@@ -1815,7 +1916,7 @@ type ListGrantsRequest struct {
 
 func (x *ListGrantsRequest) Reset() {
 	*x = ListGrantsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[33]
+	mi := &file_meridian_v1_access_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1827,7 +1928,7 @@ func (x *ListGrantsRequest) String() string {
 func (*ListGrantsRequest) ProtoMessage() {}
 
 func (x *ListGrantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[33]
+	mi := &file_meridian_v1_access_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1840,7 +1941,7 @@ func (x *ListGrantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGrantsRequest.ProtoReflect.Descriptor instead.
 func (*ListGrantsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{33}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListGrantsRequest) GetPageSize() uint32 {
@@ -1869,7 +1970,7 @@ type ListGrantsResponse struct {
 
 func (x *ListGrantsResponse) Reset() {
 	*x = ListGrantsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[34]
+	mi := &file_meridian_v1_access_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1881,7 +1982,7 @@ func (x *ListGrantsResponse) String() string {
 func (*ListGrantsResponse) ProtoMessage() {}
 
 func (x *ListGrantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[34]
+	mi := &file_meridian_v1_access_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1894,7 +1995,7 @@ func (x *ListGrantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGrantsResponse.ProtoReflect.Descriptor instead.
 func (*ListGrantsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{34}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListGrantsResponse) GetGrants() []*Grant {
@@ -1921,7 +2022,7 @@ type DeleteGrantRequest struct {
 
 func (x *DeleteGrantRequest) Reset() {
 	*x = DeleteGrantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[35]
+	mi := &file_meridian_v1_access_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1933,7 +2034,7 @@ func (x *DeleteGrantRequest) String() string {
 func (*DeleteGrantRequest) ProtoMessage() {}
 
 func (x *DeleteGrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[35]
+	mi := &file_meridian_v1_access_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1946,7 +2047,7 @@ func (x *DeleteGrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGrantRequest.ProtoReflect.Descriptor instead.
 func (*DeleteGrantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{35}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *DeleteGrantRequest) GetGrant() *Grant {
@@ -1967,7 +2068,7 @@ type DeleteGrantResponse struct {
 
 func (x *DeleteGrantResponse) Reset() {
 	*x = DeleteGrantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[36]
+	mi := &file_meridian_v1_access_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1979,7 +2080,7 @@ func (x *DeleteGrantResponse) String() string {
 func (*DeleteGrantResponse) ProtoMessage() {}
 
 func (x *DeleteGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[36]
+	mi := &file_meridian_v1_access_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1992,7 +2093,7 @@ func (x *DeleteGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGrantResponse.ProtoReflect.Descriptor instead.
 func (*DeleteGrantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{36}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *DeleteGrantResponse) GetDeleted() bool {
@@ -2006,7 +2107,7 @@ var File_meridian_v1_access_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_access_proto_rawDesc = "" +
 	"\n" +
-	"\x18meridian/v1/access.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\x0f\n" +
+	"\x18meridian/v1/access.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\x1a\x19meridian/v1/streams.proto\"\x0f\n" +
 	"\rWhoAmIRequest\"\xfd\x01\n" +
 	"\x0eWhoAmIResponse\x12\x1c\n" +
 	"\tprincipal\x18\x01 \x01(\tR\tprincipal\x12\x1c\n" +
@@ -2025,9 +2126,14 @@ const file_meridian_v1_access_proto_rawDesc = "" +
 	"\x13CheckAccessResponse\x12\x18\n" +
 	"\aallowed\x18\x01 \x01(\bR\aallowed\x12\x10\n" +
 	"\x03why\x18\x02 \x01(\tR\x03why\x12#\n" +
-	"\rsmallest_role\x18\x03 \x01(\tR\fsmallestRole\"\x1c\n" +
+	"\rsmallest_role\x18\x03 \x01(\tR\fsmallestRole\"Q\n" +
 	"\x06Tenant\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\")\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x123\n" +
+	"\aregions\x182 \x03(\v2\x19.meridian.v1.StreamRegionR\aregions\"G\n" +
+	"\x17SetTenantRegionsRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
+	"\aregions\x18\x02 \x03(\tR\aregions\"\x1a\n" +
+	"\x18SetTenantRegionsResponse\")\n" +
 	"\x13CreateTenantRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\"0\n" +
 	"\x14CreateTenantResponse\x12\x18\n" +
@@ -2123,12 +2229,14 @@ const file_meridian_v1_access_proto_rawDesc = "" +
 	"\x12DeleteGrantRequest\x12(\n" +
 	"\x05grant\x18\x01 \x01(\v2\x12.meridian.v1.GrantR\x05grant\"/\n" +
 	"\x13DeleteGrantResponse\x12\x18\n" +
-	"\adeleted\x18\x01 \x01(\bR\adeleted2\xb3\x11\n" +
+	"\adeleted\x18\x01 \x01(\bR\adeleted2\xcf\x12\n" +
 	"\rAccessService\x12I\n" +
 	"\x06WhoAmI\x12\x1a.meridian.v1.WhoAmIRequest\x1a\x1b.meridian.v1.WhoAmIResponse\"\x06ڑ$\x02\b\x01\x12X\n" +
 	"\vCheckAccess\x12\x1f.meridian.v1.CheckAccessRequest\x1a .meridian.v1.CheckAccessResponse\"\x06ڑ$\x02\b\x01\x12\x8d\x01\n" +
 	"\fCreateTenant\x12 .meridian.v1.CreateTenantRequest\x1a!.meridian.v1.CreateTenantResponse\"8ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x18\n" +
-	"\rtenant {name}*\acreated\x12b\n" +
+	"\rtenant {name}*\acreated\x12\x99\x01\n" +
+	"\x10SetTenantRegions\x12$.meridian.v1.SetTenantRegionsRequest\x1a%.meridian.v1.SetTenantRegionsResponse\"8ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x18\n" +
+	"\rtenant {name}\x12\aregions\x12b\n" +
 	"\vListTenants\x12\x1f.meridian.v1.ListTenantsRequest\x1a .meridian.v1.ListTenantsResponse\"\x10ڑ$\f\x12\x04view\x1a\x04rows\x12\x8d\x01\n" +
 	"\fDeleteTenant\x12 .meridian.v1.DeleteTenantRequest\x1a!.meridian.v1.DeleteTenantResponse\"8ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x18\n" +
 	"\rtenant {name}*\adeleted\x12\xab\x01\n" +
@@ -2167,94 +2275,100 @@ func file_meridian_v1_access_proto_rawDescGZIP() []byte {
 	return file_meridian_v1_access_proto_rawDescData
 }
 
-var file_meridian_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
+var file_meridian_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
 var file_meridian_v1_access_proto_goTypes = []any{
 	(*WhoAmIRequest)(nil),                // 0: meridian.v1.WhoAmIRequest
 	(*WhoAmIResponse)(nil),               // 1: meridian.v1.WhoAmIResponse
 	(*CheckAccessRequest)(nil),           // 2: meridian.v1.CheckAccessRequest
 	(*CheckAccessResponse)(nil),          // 3: meridian.v1.CheckAccessResponse
 	(*Tenant)(nil),                       // 4: meridian.v1.Tenant
-	(*CreateTenantRequest)(nil),          // 5: meridian.v1.CreateTenantRequest
-	(*CreateTenantResponse)(nil),         // 6: meridian.v1.CreateTenantResponse
-	(*ListTenantsRequest)(nil),           // 7: meridian.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),          // 8: meridian.v1.ListTenantsResponse
-	(*DeleteTenantRequest)(nil),          // 9: meridian.v1.DeleteTenantRequest
-	(*DeleteTenantResponse)(nil),         // 10: meridian.v1.DeleteTenantResponse
-	(*ServiceAccount)(nil),               // 11: meridian.v1.ServiceAccount
-	(*CreateServiceAccountRequest)(nil),  // 12: meridian.v1.CreateServiceAccountRequest
-	(*CreateServiceAccountResponse)(nil), // 13: meridian.v1.CreateServiceAccountResponse
-	(*ListServiceAccountsRequest)(nil),   // 14: meridian.v1.ListServiceAccountsRequest
-	(*ListServiceAccountsResponse)(nil),  // 15: meridian.v1.ListServiceAccountsResponse
-	(*DeleteServiceAccountRequest)(nil),  // 16: meridian.v1.DeleteServiceAccountRequest
-	(*DeleteServiceAccountResponse)(nil), // 17: meridian.v1.DeleteServiceAccountResponse
-	(*HomeTenant)(nil),                   // 18: meridian.v1.HomeTenant
-	(*SetHomeTenantRequest)(nil),         // 19: meridian.v1.SetHomeTenantRequest
-	(*SetHomeTenantResponse)(nil),        // 20: meridian.v1.SetHomeTenantResponse
-	(*ListHomeTenantsRequest)(nil),       // 21: meridian.v1.ListHomeTenantsRequest
-	(*ListHomeTenantsResponse)(nil),      // 22: meridian.v1.ListHomeTenantsResponse
-	(*ApiKey)(nil),                       // 23: meridian.v1.ApiKey
-	(*CreateApiKeyRequest)(nil),          // 24: meridian.v1.CreateApiKeyRequest
-	(*CreateApiKeyResponse)(nil),         // 25: meridian.v1.CreateApiKeyResponse
-	(*ListApiKeysRequest)(nil),           // 26: meridian.v1.ListApiKeysRequest
-	(*ListApiKeysResponse)(nil),          // 27: meridian.v1.ListApiKeysResponse
-	(*RevokeApiKeyRequest)(nil),          // 28: meridian.v1.RevokeApiKeyRequest
-	(*RevokeApiKeyResponse)(nil),         // 29: meridian.v1.RevokeApiKeyResponse
-	(*Grant)(nil),                        // 30: meridian.v1.Grant
-	(*CreateGrantRequest)(nil),           // 31: meridian.v1.CreateGrantRequest
-	(*CreateGrantResponse)(nil),          // 32: meridian.v1.CreateGrantResponse
-	(*ListGrantsRequest)(nil),            // 33: meridian.v1.ListGrantsRequest
-	(*ListGrantsResponse)(nil),           // 34: meridian.v1.ListGrantsResponse
-	(*DeleteGrantRequest)(nil),           // 35: meridian.v1.DeleteGrantRequest
-	(*DeleteGrantResponse)(nil),          // 36: meridian.v1.DeleteGrantResponse
+	(*SetTenantRegionsRequest)(nil),      // 5: meridian.v1.SetTenantRegionsRequest
+	(*SetTenantRegionsResponse)(nil),     // 6: meridian.v1.SetTenantRegionsResponse
+	(*CreateTenantRequest)(nil),          // 7: meridian.v1.CreateTenantRequest
+	(*CreateTenantResponse)(nil),         // 8: meridian.v1.CreateTenantResponse
+	(*ListTenantsRequest)(nil),           // 9: meridian.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),          // 10: meridian.v1.ListTenantsResponse
+	(*DeleteTenantRequest)(nil),          // 11: meridian.v1.DeleteTenantRequest
+	(*DeleteTenantResponse)(nil),         // 12: meridian.v1.DeleteTenantResponse
+	(*ServiceAccount)(nil),               // 13: meridian.v1.ServiceAccount
+	(*CreateServiceAccountRequest)(nil),  // 14: meridian.v1.CreateServiceAccountRequest
+	(*CreateServiceAccountResponse)(nil), // 15: meridian.v1.CreateServiceAccountResponse
+	(*ListServiceAccountsRequest)(nil),   // 16: meridian.v1.ListServiceAccountsRequest
+	(*ListServiceAccountsResponse)(nil),  // 17: meridian.v1.ListServiceAccountsResponse
+	(*DeleteServiceAccountRequest)(nil),  // 18: meridian.v1.DeleteServiceAccountRequest
+	(*DeleteServiceAccountResponse)(nil), // 19: meridian.v1.DeleteServiceAccountResponse
+	(*HomeTenant)(nil),                   // 20: meridian.v1.HomeTenant
+	(*SetHomeTenantRequest)(nil),         // 21: meridian.v1.SetHomeTenantRequest
+	(*SetHomeTenantResponse)(nil),        // 22: meridian.v1.SetHomeTenantResponse
+	(*ListHomeTenantsRequest)(nil),       // 23: meridian.v1.ListHomeTenantsRequest
+	(*ListHomeTenantsResponse)(nil),      // 24: meridian.v1.ListHomeTenantsResponse
+	(*ApiKey)(nil),                       // 25: meridian.v1.ApiKey
+	(*CreateApiKeyRequest)(nil),          // 26: meridian.v1.CreateApiKeyRequest
+	(*CreateApiKeyResponse)(nil),         // 27: meridian.v1.CreateApiKeyResponse
+	(*ListApiKeysRequest)(nil),           // 28: meridian.v1.ListApiKeysRequest
+	(*ListApiKeysResponse)(nil),          // 29: meridian.v1.ListApiKeysResponse
+	(*RevokeApiKeyRequest)(nil),          // 30: meridian.v1.RevokeApiKeyRequest
+	(*RevokeApiKeyResponse)(nil),         // 31: meridian.v1.RevokeApiKeyResponse
+	(*Grant)(nil),                        // 32: meridian.v1.Grant
+	(*CreateGrantRequest)(nil),           // 33: meridian.v1.CreateGrantRequest
+	(*CreateGrantResponse)(nil),          // 34: meridian.v1.CreateGrantResponse
+	(*ListGrantsRequest)(nil),            // 35: meridian.v1.ListGrantsRequest
+	(*ListGrantsResponse)(nil),           // 36: meridian.v1.ListGrantsResponse
+	(*DeleteGrantRequest)(nil),           // 37: meridian.v1.DeleteGrantRequest
+	(*DeleteGrantResponse)(nil),          // 38: meridian.v1.DeleteGrantResponse
+	(*StreamRegion)(nil),                 // 39: meridian.v1.StreamRegion
 }
 var file_meridian_v1_access_proto_depIdxs = []int32{
-	30, // 0: meridian.v1.WhoAmIResponse.grants:type_name -> meridian.v1.Grant
-	4,  // 1: meridian.v1.ListTenantsResponse.tenants:type_name -> meridian.v1.Tenant
-	11, // 2: meridian.v1.ListServiceAccountsResponse.service_accounts:type_name -> meridian.v1.ServiceAccount
-	18, // 3: meridian.v1.SetHomeTenantRequest.home_tenant:type_name -> meridian.v1.HomeTenant
-	18, // 4: meridian.v1.ListHomeTenantsResponse.home_tenants:type_name -> meridian.v1.HomeTenant
-	23, // 5: meridian.v1.CreateApiKeyResponse.key:type_name -> meridian.v1.ApiKey
-	23, // 6: meridian.v1.ListApiKeysResponse.keys:type_name -> meridian.v1.ApiKey
-	30, // 7: meridian.v1.CreateGrantRequest.grant:type_name -> meridian.v1.Grant
-	30, // 8: meridian.v1.ListGrantsResponse.grants:type_name -> meridian.v1.Grant
-	30, // 9: meridian.v1.DeleteGrantRequest.grant:type_name -> meridian.v1.Grant
-	0,  // 10: meridian.v1.AccessService.WhoAmI:input_type -> meridian.v1.WhoAmIRequest
-	2,  // 11: meridian.v1.AccessService.CheckAccess:input_type -> meridian.v1.CheckAccessRequest
-	5,  // 12: meridian.v1.AccessService.CreateTenant:input_type -> meridian.v1.CreateTenantRequest
-	7,  // 13: meridian.v1.AccessService.ListTenants:input_type -> meridian.v1.ListTenantsRequest
-	9,  // 14: meridian.v1.AccessService.DeleteTenant:input_type -> meridian.v1.DeleteTenantRequest
-	12, // 15: meridian.v1.AccessService.CreateServiceAccount:input_type -> meridian.v1.CreateServiceAccountRequest
-	14, // 16: meridian.v1.AccessService.ListServiceAccounts:input_type -> meridian.v1.ListServiceAccountsRequest
-	16, // 17: meridian.v1.AccessService.DeleteServiceAccount:input_type -> meridian.v1.DeleteServiceAccountRequest
-	19, // 18: meridian.v1.AccessService.SetHomeTenant:input_type -> meridian.v1.SetHomeTenantRequest
-	21, // 19: meridian.v1.AccessService.ListHomeTenants:input_type -> meridian.v1.ListHomeTenantsRequest
-	24, // 20: meridian.v1.AccessService.CreateApiKey:input_type -> meridian.v1.CreateApiKeyRequest
-	26, // 21: meridian.v1.AccessService.ListApiKeys:input_type -> meridian.v1.ListApiKeysRequest
-	28, // 22: meridian.v1.AccessService.RevokeApiKey:input_type -> meridian.v1.RevokeApiKeyRequest
-	31, // 23: meridian.v1.AccessService.CreateGrant:input_type -> meridian.v1.CreateGrantRequest
-	33, // 24: meridian.v1.AccessService.ListGrants:input_type -> meridian.v1.ListGrantsRequest
-	35, // 25: meridian.v1.AccessService.DeleteGrant:input_type -> meridian.v1.DeleteGrantRequest
-	1,  // 26: meridian.v1.AccessService.WhoAmI:output_type -> meridian.v1.WhoAmIResponse
-	3,  // 27: meridian.v1.AccessService.CheckAccess:output_type -> meridian.v1.CheckAccessResponse
-	6,  // 28: meridian.v1.AccessService.CreateTenant:output_type -> meridian.v1.CreateTenantResponse
-	8,  // 29: meridian.v1.AccessService.ListTenants:output_type -> meridian.v1.ListTenantsResponse
-	10, // 30: meridian.v1.AccessService.DeleteTenant:output_type -> meridian.v1.DeleteTenantResponse
-	13, // 31: meridian.v1.AccessService.CreateServiceAccount:output_type -> meridian.v1.CreateServiceAccountResponse
-	15, // 32: meridian.v1.AccessService.ListServiceAccounts:output_type -> meridian.v1.ListServiceAccountsResponse
-	17, // 33: meridian.v1.AccessService.DeleteServiceAccount:output_type -> meridian.v1.DeleteServiceAccountResponse
-	20, // 34: meridian.v1.AccessService.SetHomeTenant:output_type -> meridian.v1.SetHomeTenantResponse
-	22, // 35: meridian.v1.AccessService.ListHomeTenants:output_type -> meridian.v1.ListHomeTenantsResponse
-	25, // 36: meridian.v1.AccessService.CreateApiKey:output_type -> meridian.v1.CreateApiKeyResponse
-	27, // 37: meridian.v1.AccessService.ListApiKeys:output_type -> meridian.v1.ListApiKeysResponse
-	29, // 38: meridian.v1.AccessService.RevokeApiKey:output_type -> meridian.v1.RevokeApiKeyResponse
-	32, // 39: meridian.v1.AccessService.CreateGrant:output_type -> meridian.v1.CreateGrantResponse
-	34, // 40: meridian.v1.AccessService.ListGrants:output_type -> meridian.v1.ListGrantsResponse
-	36, // 41: meridian.v1.AccessService.DeleteGrant:output_type -> meridian.v1.DeleteGrantResponse
-	26, // [26:42] is the sub-list for method output_type
-	10, // [10:26] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	32, // 0: meridian.v1.WhoAmIResponse.grants:type_name -> meridian.v1.Grant
+	39, // 1: meridian.v1.Tenant.regions:type_name -> meridian.v1.StreamRegion
+	4,  // 2: meridian.v1.ListTenantsResponse.tenants:type_name -> meridian.v1.Tenant
+	13, // 3: meridian.v1.ListServiceAccountsResponse.service_accounts:type_name -> meridian.v1.ServiceAccount
+	20, // 4: meridian.v1.SetHomeTenantRequest.home_tenant:type_name -> meridian.v1.HomeTenant
+	20, // 5: meridian.v1.ListHomeTenantsResponse.home_tenants:type_name -> meridian.v1.HomeTenant
+	25, // 6: meridian.v1.CreateApiKeyResponse.key:type_name -> meridian.v1.ApiKey
+	25, // 7: meridian.v1.ListApiKeysResponse.keys:type_name -> meridian.v1.ApiKey
+	32, // 8: meridian.v1.CreateGrantRequest.grant:type_name -> meridian.v1.Grant
+	32, // 9: meridian.v1.ListGrantsResponse.grants:type_name -> meridian.v1.Grant
+	32, // 10: meridian.v1.DeleteGrantRequest.grant:type_name -> meridian.v1.Grant
+	0,  // 11: meridian.v1.AccessService.WhoAmI:input_type -> meridian.v1.WhoAmIRequest
+	2,  // 12: meridian.v1.AccessService.CheckAccess:input_type -> meridian.v1.CheckAccessRequest
+	7,  // 13: meridian.v1.AccessService.CreateTenant:input_type -> meridian.v1.CreateTenantRequest
+	5,  // 14: meridian.v1.AccessService.SetTenantRegions:input_type -> meridian.v1.SetTenantRegionsRequest
+	9,  // 15: meridian.v1.AccessService.ListTenants:input_type -> meridian.v1.ListTenantsRequest
+	11, // 16: meridian.v1.AccessService.DeleteTenant:input_type -> meridian.v1.DeleteTenantRequest
+	14, // 17: meridian.v1.AccessService.CreateServiceAccount:input_type -> meridian.v1.CreateServiceAccountRequest
+	16, // 18: meridian.v1.AccessService.ListServiceAccounts:input_type -> meridian.v1.ListServiceAccountsRequest
+	18, // 19: meridian.v1.AccessService.DeleteServiceAccount:input_type -> meridian.v1.DeleteServiceAccountRequest
+	21, // 20: meridian.v1.AccessService.SetHomeTenant:input_type -> meridian.v1.SetHomeTenantRequest
+	23, // 21: meridian.v1.AccessService.ListHomeTenants:input_type -> meridian.v1.ListHomeTenantsRequest
+	26, // 22: meridian.v1.AccessService.CreateApiKey:input_type -> meridian.v1.CreateApiKeyRequest
+	28, // 23: meridian.v1.AccessService.ListApiKeys:input_type -> meridian.v1.ListApiKeysRequest
+	30, // 24: meridian.v1.AccessService.RevokeApiKey:input_type -> meridian.v1.RevokeApiKeyRequest
+	33, // 25: meridian.v1.AccessService.CreateGrant:input_type -> meridian.v1.CreateGrantRequest
+	35, // 26: meridian.v1.AccessService.ListGrants:input_type -> meridian.v1.ListGrantsRequest
+	37, // 27: meridian.v1.AccessService.DeleteGrant:input_type -> meridian.v1.DeleteGrantRequest
+	1,  // 28: meridian.v1.AccessService.WhoAmI:output_type -> meridian.v1.WhoAmIResponse
+	3,  // 29: meridian.v1.AccessService.CheckAccess:output_type -> meridian.v1.CheckAccessResponse
+	8,  // 30: meridian.v1.AccessService.CreateTenant:output_type -> meridian.v1.CreateTenantResponse
+	6,  // 31: meridian.v1.AccessService.SetTenantRegions:output_type -> meridian.v1.SetTenantRegionsResponse
+	10, // 32: meridian.v1.AccessService.ListTenants:output_type -> meridian.v1.ListTenantsResponse
+	12, // 33: meridian.v1.AccessService.DeleteTenant:output_type -> meridian.v1.DeleteTenantResponse
+	15, // 34: meridian.v1.AccessService.CreateServiceAccount:output_type -> meridian.v1.CreateServiceAccountResponse
+	17, // 35: meridian.v1.AccessService.ListServiceAccounts:output_type -> meridian.v1.ListServiceAccountsResponse
+	19, // 36: meridian.v1.AccessService.DeleteServiceAccount:output_type -> meridian.v1.DeleteServiceAccountResponse
+	22, // 37: meridian.v1.AccessService.SetHomeTenant:output_type -> meridian.v1.SetHomeTenantResponse
+	24, // 38: meridian.v1.AccessService.ListHomeTenants:output_type -> meridian.v1.ListHomeTenantsResponse
+	27, // 39: meridian.v1.AccessService.CreateApiKey:output_type -> meridian.v1.CreateApiKeyResponse
+	29, // 40: meridian.v1.AccessService.ListApiKeys:output_type -> meridian.v1.ListApiKeysResponse
+	31, // 41: meridian.v1.AccessService.RevokeApiKey:output_type -> meridian.v1.RevokeApiKeyResponse
+	34, // 42: meridian.v1.AccessService.CreateGrant:output_type -> meridian.v1.CreateGrantResponse
+	36, // 43: meridian.v1.AccessService.ListGrants:output_type -> meridian.v1.ListGrantsResponse
+	38, // 44: meridian.v1.AccessService.DeleteGrant:output_type -> meridian.v1.DeleteGrantResponse
+	28, // [28:45] is the sub-list for method output_type
+	11, // [11:28] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_access_proto_init() }
@@ -2263,13 +2377,14 @@ func file_meridian_v1_access_proto_init() {
 		return
 	}
 	file_meridian_v1_common_proto_init()
+	file_meridian_v1_streams_proto_init()
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_access_proto_rawDesc), len(file_meridian_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   37,
+			NumMessages:   39,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

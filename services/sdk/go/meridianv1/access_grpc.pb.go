@@ -25,6 +25,7 @@ const (
 	AccessService_WhoAmI_FullMethodName               = "/meridian.v1.AccessService/WhoAmI"
 	AccessService_CheckAccess_FullMethodName          = "/meridian.v1.AccessService/CheckAccess"
 	AccessService_CreateTenant_FullMethodName         = "/meridian.v1.AccessService/CreateTenant"
+	AccessService_SetTenantRegions_FullMethodName     = "/meridian.v1.AccessService/SetTenantRegions"
 	AccessService_ListTenants_FullMethodName          = "/meridian.v1.AccessService/ListTenants"
 	AccessService_DeleteTenant_FullMethodName         = "/meridian.v1.AccessService/DeleteTenant"
 	AccessService_CreateServiceAccount_FullMethodName = "/meridian.v1.AccessService/CreateServiceAccount"
@@ -66,6 +67,11 @@ type AccessServiceClient interface {
 	CheckAccess(ctx context.Context, in *CheckAccessRequest, opts ...grpc.CallOption) (*CheckAccessResponse, error)
 	// Creates a tenant. Fails with BAD_NAME if the name is invalid.
 	CreateTenant(ctx context.Context, in *CreateTenantRequest, opts ...grpc.CallOption) (*CreateTenantResponse, error)
+	// Restricts a tenant's streams, dead letters and group state to some regions, or changes these regions. A region
+	// that is no longer listed erases its copy, and cannot be added again. Requires feature level 13.
+	//
+	// Fails with CATALOG_REFUSED if an unrestricted tenant already has streams.
+	SetTenantRegions(ctx context.Context, in *SetTenantRegionsRequest, opts ...grpc.CallOption) (*SetTenantRegionsResponse, error)
 	// Lists the tenants that the principal is allowed to view.
 	ListTenants(ctx context.Context, in *ListTenantsRequest, opts ...grpc.CallOption) (*ListTenantsResponse, error)
 	// Deletes a tenant and the grants within it. Fails with CATALOG_REFUSED if the tenant has streams.
@@ -127,6 +133,16 @@ func (c *accessServiceClient) CreateTenant(ctx context.Context, in *CreateTenant
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CreateTenantResponse)
 	err := c.cc.Invoke(ctx, AccessService_CreateTenant_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *accessServiceClient) SetTenantRegions(ctx context.Context, in *SetTenantRegionsRequest, opts ...grpc.CallOption) (*SetTenantRegionsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetTenantRegionsResponse)
+	err := c.cc.Invoke(ctx, AccessService_SetTenantRegions_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -289,6 +305,11 @@ type AccessServiceServer interface {
 	CheckAccess(context.Context, *CheckAccessRequest) (*CheckAccessResponse, error)
 	// Creates a tenant. Fails with BAD_NAME if the name is invalid.
 	CreateTenant(context.Context, *CreateTenantRequest) (*CreateTenantResponse, error)
+	// Restricts a tenant's streams, dead letters and group state to some regions, or changes these regions. A region
+	// that is no longer listed erases its copy, and cannot be added again. Requires feature level 13.
+	//
+	// Fails with CATALOG_REFUSED if an unrestricted tenant already has streams.
+	SetTenantRegions(context.Context, *SetTenantRegionsRequest) (*SetTenantRegionsResponse, error)
 	// Lists the tenants that the principal is allowed to view.
 	ListTenants(context.Context, *ListTenantsRequest) (*ListTenantsResponse, error)
 	// Deletes a tenant and the grants within it. Fails with CATALOG_REFUSED if the tenant has streams.
@@ -334,6 +355,9 @@ func (UnimplementedAccessServiceServer) CheckAccess(context.Context, *CheckAcces
 }
 func (UnimplementedAccessServiceServer) CreateTenant(context.Context, *CreateTenantRequest) (*CreateTenantResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CreateTenant not implemented")
+}
+func (UnimplementedAccessServiceServer) SetTenantRegions(context.Context, *SetTenantRegionsRequest) (*SetTenantRegionsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetTenantRegions not implemented")
 }
 func (UnimplementedAccessServiceServer) ListTenants(context.Context, *ListTenantsRequest) (*ListTenantsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListTenants not implemented")
@@ -445,6 +469,24 @@ func _AccessService_CreateTenant_Handler(srv interface{}, ctx context.Context, d
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AccessServiceServer).CreateTenant(ctx, req.(*CreateTenantRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AccessService_SetTenantRegions_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetTenantRegionsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AccessServiceServer).SetTenantRegions(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AccessService_SetTenantRegions_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AccessServiceServer).SetTenantRegions(ctx, req.(*SetTenantRegionsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -701,6 +743,10 @@ var AccessService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "CreateTenant",
 			Handler:    _AccessService_CreateTenant_Handler,
+		},
+		{
+			MethodName: "SetTenantRegions",
+			Handler:    _AccessService_SetTenantRegions_Handler,
 		},
 		{
 			MethodName: "ListTenants",

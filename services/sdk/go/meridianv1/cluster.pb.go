@@ -23,6 +23,70 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// A region's place in its lifecycle.
+type RegionState int32
+
+const (
+	RegionState_REGION_STATE_UNSPECIFIED RegionState = 0
+	RegionState_REGION_STATE_ACTIVE      RegionState = 1
+	// The region was added and is still copying the other regions' events. It serves clients, but does not count towards
+	// the regions that a publish waits for.
+	RegionState_REGION_STATE_JOINING RegionState = 2
+	// The region is being removed. It rejects publishes, and waits until the other regions have its events.
+	RegionState_REGION_STATE_DRAINING RegionState = 3
+	// The region has no nodes. Its lanes remain readable in the other regions.
+	RegionState_REGION_STATE_REMOVED RegionState = 4
+	// The region has one node, which votes in the catalog's Raft group and stores no events.
+	RegionState_REGION_STATE_WITNESS RegionState = 5
+)
+
+// Enum value maps for RegionState.
+var (
+	RegionState_name = map[int32]string{
+		0: "REGION_STATE_UNSPECIFIED",
+		1: "REGION_STATE_ACTIVE",
+		2: "REGION_STATE_JOINING",
+		3: "REGION_STATE_DRAINING",
+		4: "REGION_STATE_REMOVED",
+		5: "REGION_STATE_WITNESS",
+	}
+	RegionState_value = map[string]int32{
+		"REGION_STATE_UNSPECIFIED": 0,
+		"REGION_STATE_ACTIVE":      1,
+		"REGION_STATE_JOINING":     2,
+		"REGION_STATE_DRAINING":    3,
+		"REGION_STATE_REMOVED":     4,
+		"REGION_STATE_WITNESS":     5,
+	}
+)
+
+func (x RegionState) Enum() *RegionState {
+	p := new(RegionState)
+	*p = x
+	return p
+}
+
+func (x RegionState) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (RegionState) Descriptor() protoreflect.EnumDescriptor {
+	return file_meridian_v1_cluster_proto_enumTypes[0].Descriptor()
+}
+
+func (RegionState) Type() protoreflect.EnumType {
+	return &file_meridian_v1_cluster_proto_enumTypes[0]
+}
+
+func (x RegionState) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use RegionState.Descriptor instead.
+func (RegionState) EnumDescriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{0}
+}
+
 // State of a link.
 type Link_State int32
 
@@ -67,11 +131,11 @@ func (x Link_State) String() string {
 }
 
 func (Link_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_meridian_v1_cluster_proto_enumTypes[0].Descriptor()
+	return file_meridian_v1_cluster_proto_enumTypes[1].Descriptor()
 }
 
 func (Link_State) Type() protoreflect.EnumType {
-	return &file_meridian_v1_cluster_proto_enumTypes[0]
+	return &file_meridian_v1_cluster_proto_enumTypes[1]
 }
 
 func (x Link_State) Number() protoreflect.EnumNumber {
@@ -81,6 +145,59 @@ func (x Link_State) Number() protoreflect.EnumNumber {
 // Deprecated: Use Link_State.Descriptor instead.
 func (Link_State) EnumDescriptor() ([]byte, []int) {
 	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{7, 0}
+}
+
+// How an operator's settings hold back a link. These are not faults. See `LinkService`.
+type Link_Control int32
+
+const (
+	// The link is not held back.
+	Link_CONTROL_UNSPECIFIED Link_Control = 0
+	// The link is paused. It stays connected, so that its backlog is known.
+	Link_CONTROL_PAUSED Link_Control = 1
+	// Events are waiting because of the link's bandwidth limit.
+	Link_CONTROL_THROTTLED Link_Control = 2
+)
+
+// Enum value maps for Link_Control.
+var (
+	Link_Control_name = map[int32]string{
+		0: "CONTROL_UNSPECIFIED",
+		1: "CONTROL_PAUSED",
+		2: "CONTROL_THROTTLED",
+	}
+	Link_Control_value = map[string]int32{
+		"CONTROL_UNSPECIFIED": 0,
+		"CONTROL_PAUSED":      1,
+		"CONTROL_THROTTLED":   2,
+	}
+)
+
+func (x Link_Control) Enum() *Link_Control {
+	p := new(Link_Control)
+	*p = x
+	return p
+}
+
+func (x Link_Control) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Link_Control) Descriptor() protoreflect.EnumDescriptor {
+	return file_meridian_v1_cluster_proto_enumTypes[2].Descriptor()
+}
+
+func (Link_Control) Type() protoreflect.EnumType {
+	return &file_meridian_v1_cluster_proto_enumTypes[2]
+}
+
+func (x Link_Control) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Link_Control.Descriptor instead.
+func (Link_Control) EnumDescriptor() ([]byte, []int) {
+	return file_meridian_v1_cluster_proto_rawDescGZIP(), []int{7, 1}
 }
 
 // State of a link.
@@ -139,11 +256,11 @@ func (x WorldLink_State) String() string {
 }
 
 func (WorldLink_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_meridian_v1_cluster_proto_enumTypes[1].Descriptor()
+	return file_meridian_v1_cluster_proto_enumTypes[3].Descriptor()
 }
 
 func (WorldLink_State) Type() protoreflect.EnumType {
-	return &file_meridian_v1_cluster_proto_enumTypes[1]
+	return &file_meridian_v1_cluster_proto_enumTypes[3]
 }
 
 func (x WorldLink_State) Number() protoreflect.EnumNumber {
@@ -197,11 +314,11 @@ func (x Shard_Role) String() string {
 }
 
 func (Shard_Role) Descriptor() protoreflect.EnumDescriptor {
-	return file_meridian_v1_cluster_proto_enumTypes[2].Descriptor()
+	return file_meridian_v1_cluster_proto_enumTypes[4].Descriptor()
 }
 
 func (Shard_Role) Type() protoreflect.EnumType {
-	return &file_meridian_v1_cluster_proto_enumTypes[2]
+	return &file_meridian_v1_cluster_proto_enumTypes[4]
 }
 
 func (x Shard_Role) Number() protoreflect.EnumNumber {
@@ -269,8 +386,10 @@ type GetTopologyResponse struct {
 	Deciders []*Deciders `protobuf:"bytes,8,rep,name=deciders,proto3" json:"deciders,omitempty"`
 	// Highest feature level that every node supports. Release 0.2.0 and earlier return 0.
 	SupportedFeatureLevel uint32 `protobuf:"varint,12,opt,name=supported_feature_level,json=supportedFeatureLevel,proto3" json:"supported_feature_level,omitempty"`
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
+	// Nodes that only vote in the catalog's Raft group. They serve no clients, and are not in `regions` or `nodes`.
+	Witnesses     []*Node `protobuf:"bytes,55,rep,name=witnesses,proto3" json:"witnesses,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *GetTopologyResponse) Reset() {
@@ -366,6 +485,13 @@ func (x *GetTopologyResponse) GetSupportedFeatureLevel() uint32 {
 	return 0
 }
 
+func (x *GetTopologyResponse) GetWitnesses() []*Node {
+	if x != nil {
+		return x.Witnesses
+	}
+	return nil
+}
+
 // A set of Raft voters. A decision needs a majority of them.
 type Deciders struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -419,7 +545,16 @@ type Region struct {
 	// Current incarnation. Starts at 1 and increases each time the region is restored.
 	Incarnation uint32 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// Number of shards that the region writes.
-	Shards        uint32 `protobuf:"varint,4,opt,name=shards,proto3" json:"shards,omitempty"`
+	Shards uint32 `protobuf:"varint,4,opt,name=shards,proto3" json:"shards,omitempty"`
+	// Unspecified in responses of release 0.2.0 and earlier, whose regions are all active.
+	State RegionState `protobuf:"varint,30,opt,name=state,proto3,enum=meridian.v1.RegionState" json:"state,omitempty"`
+	// Time at which the region was added, in milliseconds since the Unix epoch. 0 if the cluster was bootstrapped with it.
+	AddedAtMs uint64 `protobuf:"varint,31,opt,name=added_at_ms,json=addedAtMs,proto3" json:"added_at_ms,omitempty"`
+	// The region copies only the events that were received from this time on, in milliseconds since the Unix epoch. 0 if
+	// it copies all events.
+	HistoryFromMs uint64 `protobuf:"varint,32,opt,name=history_from_ms,json=historyFromMs,proto3" json:"history_from_ms,omitempty"`
+	// IDs of the nodes that start the current incarnation. Empty if the cluster's founders do.
+	Founders      []uint32 `protobuf:"varint,33,rep,packed,name=founders,proto3" json:"founders,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -480,6 +615,34 @@ func (x *Region) GetShards() uint32 {
 		return x.Shards
 	}
 	return 0
+}
+
+func (x *Region) GetState() RegionState {
+	if x != nil {
+		return x.State
+	}
+	return RegionState_REGION_STATE_UNSPECIFIED
+}
+
+func (x *Region) GetAddedAtMs() uint64 {
+	if x != nil {
+		return x.AddedAtMs
+	}
+	return 0
+}
+
+func (x *Region) GetHistoryFromMs() uint64 {
+	if x != nil {
+		return x.HistoryFromMs
+	}
+	return 0
+}
+
+func (x *Region) GetFounders() []uint32 {
+	if x != nil {
+		return x.Founders
+	}
+	return nil
 }
 
 // A node of the cluster, as seen by the responding node.
@@ -737,7 +900,11 @@ type Link struct {
 	Known *bool `protobuf:"varint,9,opt,name=known,proto3,oneof" json:"known,omitempty"`
 	// For inbound links, the origin's transactions that block consumers in this region or were skipped here. At most
 	// 1,000 per node.
-	Transactions  []*StalledTransaction `protobuf:"bytes,10,rep,name=transactions,proto3" json:"transactions,omitempty"`
+	Transactions []*StalledTransaction `protobuf:"bytes,10,rep,name=transactions,proto3" json:"transactions,omitempty"`
+	// Set only for inbound links.
+	Control Link_Control `protobuf:"varint,40,opt,name=control,proto3,enum=meridian.v1.Link_Control" json:"control,omitempty"`
+	// For inbound links, the bytes of events received since the region's nodes started, after compression.
+	WireBytes     uint64 `protobuf:"varint,41,opt,name=wire_bytes,json=wireBytes,proto3" json:"wire_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -840,6 +1007,20 @@ func (x *Link) GetTransactions() []*StalledTransaction {
 		return x.Transactions
 	}
 	return nil
+}
+
+func (x *Link) GetControl() Link_Control {
+	if x != nil {
+		return x.Control
+	}
+	return Link_CONTROL_UNSPECIFIED
+}
+
+func (x *Link) GetWireBytes() uint64 {
+	if x != nil {
+		return x.WireBytes
+	}
+	return 0
 }
 
 // Replication lag: the events that have not been mirrored to the destination region yet.
@@ -1139,6 +1320,8 @@ type GetWorldResponse struct {
 	FeatureLevel uint32 `protobuf:"varint,8,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
 	// IDs of the catalog's Raft voters. Catalog changes need a majority of them.
 	CatalogVoters []uint32 `protobuf:"varint,9,rep,packed,name=catalog_voters,json=catalogVoters,proto3" json:"catalog_voters,omitempty"`
+	// Nodes that only vote in the catalog's Raft group. `live` says whether the responding node reaches each.
+	Witnesses     []*Node `protobuf:"bytes,55,rep,name=witnesses,proto3" json:"witnesses,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1232,6 +1415,13 @@ func (x *GetWorldResponse) GetFeatureLevel() uint32 {
 func (x *GetWorldResponse) GetCatalogVoters() []uint32 {
 	if x != nil {
 		return x.CatalogVoters
+	}
+	return nil
+}
+
+func (x *GetWorldResponse) GetWitnesses() []*Node {
+	if x != nil {
+		return x.Witnesses
 	}
 	return nil
 }
@@ -1538,9 +1728,11 @@ type NodeUsage struct {
 	StoredBytes uint64 `protobuf:"varint,5,opt,name=stored_bytes,json=storedBytes,proto3" json:"stored_bytes,omitempty"`
 	// Estimated time until the disk is full at the rate of the last few minutes, in milliseconds. Unset if usage is not
 	// growing.
-	FullInMs      *uint64 `protobuf:"varint,6,opt,name=full_in_ms,json=fullInMs,proto3,oneof" json:"full_in_ms,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	FullInMs *uint64 `protobuf:"varint,6,opt,name=full_in_ms,json=fullInMs,proto3,oneof" json:"full_in_ms,omitempty"`
+	// Maximum bytes of expired events that the node retains for other regions. Unset before release 0.3.0.
+	HeldLimitBytes *uint64 `protobuf:"varint,40,opt,name=held_limit_bytes,json=heldLimitBytes,proto3,oneof" json:"held_limit_bytes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *NodeUsage) Reset() {
@@ -1611,6 +1803,13 @@ func (x *NodeUsage) GetStoredBytes() uint64 {
 func (x *NodeUsage) GetFullInMs() uint64 {
 	if x != nil && x.FullInMs != nil {
 		return *x.FullInMs
+	}
+	return 0
+}
+
+func (x *NodeUsage) GetHeldLimitBytes() uint64 {
+	if x != nil && x.HeldLimitBytes != nil {
+		return *x.HeldLimitBytes
 	}
 	return 0
 }
@@ -2359,8 +2558,11 @@ func (x *LogLine) GetMessage() string {
 
 // Request message for `ListLanes`.
 type ListLanesRequest struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Stream        *StreamRef             `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Stream *StreamRef             `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	// Lists only the lanes on the responding node's disk. This also works in a region that must not store the stream.
+	// Nodes older than release 0.3.0 ignore the field.
+	ThisNodeOnly  bool `protobuf:"varint,50,opt,name=this_node_only,json=thisNodeOnly,proto3" json:"this_node_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2400,6 +2602,13 @@ func (x *ListLanesRequest) GetStream() *StreamRef {
 		return x.Stream
 	}
 	return nil
+}
+
+func (x *ListLanesRequest) GetThisNodeOnly() bool {
+	if x != nil {
+		return x.ThisNodeOnly
+	}
+	return false
 }
 
 // Response message for `ListLanes`.
@@ -4678,7 +4887,7 @@ var File_meridian_v1_cluster_proto protoreflect.FileDescriptor
 const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"\x19meridian/v1/cluster.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\x1a\x19meridian/v1/streams.proto\"\x14\n" +
-	"\x12GetTopologyRequest\"\x88\x03\n" +
+	"\x12GetTopologyRequest\"\xb9\x03\n" +
 	"\x13GetTopologyResponse\x12!\n" +
 	"\fcluster_uuid\x18\x01 \x01(\tR\vclusterUuid\x12-\n" +
 	"\aregions\x18\x02 \x03(\v2\x13.meridian.v1.RegionR\aregions\x12'\n" +
@@ -4688,15 +4897,20 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x0ecatalog_leader\x18\x06 \x01(\rH\x00R\rcatalogLeader\x88\x01\x01\x12 \n" +
 	"\vreplication\x18\a \x01(\rR\vreplication\x121\n" +
 	"\bdeciders\x18\b \x03(\v2\x15.meridian.v1.DecidersR\bdeciders\x126\n" +
-	"\x17supported_feature_level\x18\f \x01(\rR\x15supportedFeatureLevelB\x11\n" +
+	"\x17supported_feature_level\x18\f \x01(\rR\x15supportedFeatureLevel\x12/\n" +
+	"\twitnesses\x187 \x03(\v2\x11.meridian.v1.NodeR\twitnessesB\x11\n" +
 	"\x0f_catalog_leader\" \n" +
 	"\bDeciders\x12\x14\n" +
-	"\x05nodes\x18\x01 \x03(\rR\x05nodes\"f\n" +
+	"\x05nodes\x18\x01 \x03(\rR\x05nodes\"\xfa\x01\n" +
 	"\x06Region\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12 \n" +
 	"\vincarnation\x18\x03 \x01(\rR\vincarnation\x12\x16\n" +
-	"\x06shards\x18\x04 \x01(\rR\x06shards\"\xcf\x02\n" +
+	"\x06shards\x18\x04 \x01(\rR\x06shards\x12.\n" +
+	"\x05state\x18\x1e \x01(\x0e2\x18.meridian.v1.RegionStateR\x05state\x12\x1e\n" +
+	"\vadded_at_ms\x18\x1f \x01(\x04R\taddedAtMs\x12&\n" +
+	"\x0fhistory_from_ms\x18  \x01(\x04R\rhistoryFromMs\x12\x1a\n" +
+	"\bfounders\x18! \x03(\rR\bfounders\"\xcf\x02\n" +
 	"\x04Node\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12\x1a\n" +
@@ -4716,7 +4930,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x0eGetLagResponse\x12+\n" +
 	"\ainbound\x18\x01 \x03(\v2\x11.meridian.v1.LinkR\ainbound\x12-\n" +
 	"\boutbound\x18\x02 \x03(\v2\x11.meridian.v1.LinkR\boutbound\x12,\n" +
-	"\aat_risk\x18\x03 \x01(\v2\x13.meridian.v1.AtRiskR\x06atRisk\"\x8d\x04\n" +
+	"\aat_risk\x18\x03 \x01(\v2\x13.meridian.v1.AtRiskR\x06atRisk\"\xb0\x05\n" +
 	"\x04Link\x12\x16\n" +
 	"\x06origin\x18\x01 \x01(\tR\x06origin\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12-\n" +
@@ -4730,14 +4944,21 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x05relay\x18\b \x01(\tR\x05relay\x12\x19\n" +
 	"\x05known\x18\t \x01(\bH\x01R\x05known\x88\x01\x01\x12C\n" +
 	"\ftransactions\x18\n" +
-	" \x03(\v2\x1f.meridian.v1.StalledTransactionR\ftransactions\"j\n" +
+	" \x03(\v2\x1f.meridian.v1.StalledTransactionR\ftransactions\x123\n" +
+	"\acontrol\x18( \x01(\x0e2\x19.meridian.v1.Link.ControlR\acontrol\x12\x1d\n" +
+	"\n" +
+	"wire_bytes\x18) \x01(\x04R\twireBytes\"j\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10STATE_CONNECTING\x10\x01\x12\x0e\n" +
 	"\n" +
 	"STATE_LIVE\x10\x02\x12\x11\n" +
 	"\rSTATE_STALLED\x10\x03\x12\x11\n" +
-	"\rSTATE_FAULTED\x10\x04B\x10\n" +
+	"\rSTATE_FAULTED\x10\x04\"M\n" +
+	"\aControl\x12\x17\n" +
+	"\x13CONTROL_UNSPECIFIED\x10\x00\x12\x12\n" +
+	"\x0eCONTROL_PAUSED\x10\x01\x12\x15\n" +
+	"\x11CONTROL_THROTTLED\x10\x02B\x10\n" +
 	"\x0e_round_trip_usB\b\n" +
 	"\x06_known\"u\n" +
 	"\aBacklog\x12\x16\n" +
@@ -4762,7 +4983,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\amessage\x18\x05 \x01(\tR\amessage\"0\n" +
 	"\x0fGetWorldRequest\x12\x1d\n" +
 	"\n" +
-	"history_ms\x18\x01 \x01(\x04R\thistoryMs\"\xe0\x02\n" +
+	"history_ms\x18\x01 \x01(\x04R\thistoryMs\"\x91\x03\n" +
 	"\x10GetWorldResponse\x12!\n" +
 	"\fcluster_uuid\x18\x01 \x01(\tR\vclusterUuid\x12:\n" +
 	"\venvironment\x18\x02 \x01(\v2\x18.meridian.v1.EnvironmentR\venvironment\x12\x12\n" +
@@ -4772,7 +4993,8 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\aregions\x18\x06 \x03(\v2\x18.meridian.v1.WorldRegionR\aregions\x12,\n" +
 	"\x05links\x18\a \x03(\v2\x16.meridian.v1.WorldLinkR\x05links\x12#\n" +
 	"\rfeature_level\x18\b \x01(\rR\ffeatureLevel\x12%\n" +
-	"\x0ecatalog_voters\x18\t \x03(\rR\rcatalogVoters\"9\n" +
+	"\x0ecatalog_voters\x18\t \x03(\rR\rcatalogVoters\x12/\n" +
+	"\twitnesses\x187 \x03(\v2\x11.meridian.v1.NodeR\twitnesses\"9\n" +
 	"\vEnvironment\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06colour\x18\x02 \x01(\tR\x06colour\"4\n" +
@@ -4794,7 +5016,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\a_age_ms\"`\n" +
 	"\tWorldNode\x12%\n" +
 	"\x04node\x18\x01 \x01(\v2\x11.meridian.v1.NodeR\x04node\x12,\n" +
-	"\x05usage\x18\x02 \x01(\v2\x16.meridian.v1.NodeUsageR\x05usage\"\xe5\x01\n" +
+	"\x05usage\x18\x02 \x01(\v2\x16.meridian.v1.NodeUsageR\x05usage\"\xa9\x02\n" +
 	"\tNodeUsage\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\tR\aversion\x12\"\n" +
 	"\rstarted_at_ms\x18\x02 \x01(\x04R\vstartedAtMs\x12\x1d\n" +
@@ -4803,8 +5025,10 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x0fdisk_free_bytes\x18\x04 \x01(\x04R\rdiskFreeBytes\x12!\n" +
 	"\fstored_bytes\x18\x05 \x01(\x04R\vstoredBytes\x12!\n" +
 	"\n" +
-	"full_in_ms\x18\x06 \x01(\x04H\x00R\bfullInMs\x88\x01\x01B\r\n" +
-	"\v_full_in_ms\"\x92\x01\n" +
+	"full_in_ms\x18\x06 \x01(\x04H\x00R\bfullInMs\x88\x01\x01\x12-\n" +
+	"\x10held_limit_bytes\x18( \x01(\x04H\x01R\x0eheldLimitBytes\x88\x01\x01B\r\n" +
+	"\v_full_in_msB\x13\n" +
+	"\x11_held_limit_bytes\"\x92\x01\n" +
 	"\fRegionSample\x12\x13\n" +
 	"\x05at_ms\x18\x01 \x01(\x04R\x04atMs\x12/\n" +
 	"\tpublished\x18\x02 \x01(\v2\x11.meridian.v1.RateR\tpublished\x12)\n" +
@@ -4883,9 +5107,10 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x05at_ms\x18\x01 \x01(\x04R\x04atMs\x12\x14\n" +
 	"\x05level\x18\x02 \x01(\tR\x05level\x12\x16\n" +
 	"\x06target\x18\x03 \x01(\tR\x06target\x12\x18\n" +
-	"\amessage\x18\x04 \x01(\tR\amessage\"B\n" +
+	"\amessage\x18\x04 \x01(\tR\amessage\"h\n" +
 	"\x10ListLanesRequest\x12.\n" +
-	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\"}\n" +
+	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12$\n" +
+	"\x0ethis_node_only\x182 \x01(\bR\fthisNodeOnly\"}\n" +
 	"\x11ListLanesResponse\x12\x1b\n" +
 	"\tstream_id\x18\x01 \x01(\x04R\bstreamId\x12\x1e\n" +
 	"\n" +
@@ -5063,7 +5288,14 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"timeout_ms\x18\a \x01(\x04R\ttimeoutMs\"9\n" +
 	"\x15RestoreRegionResponse\x12 \n" +
-	"\vincarnation\x18\x01 \x01(\rR\vincarnation2\xba\x0f\n" +
+	"\vincarnation\x18\x01 \x01(\rR\vincarnation*\xad\x01\n" +
+	"\vRegionState\x12\x1c\n" +
+	"\x18REGION_STATE_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13REGION_STATE_ACTIVE\x10\x01\x12\x18\n" +
+	"\x14REGION_STATE_JOINING\x10\x02\x12\x19\n" +
+	"\x15REGION_STATE_DRAINING\x10\x03\x12\x18\n" +
+	"\x14REGION_STATE_REMOVED\x10\x04\x12\x18\n" +
+	"\x14REGION_STATE_WITNESS\x10\x052\xba\x0f\n" +
 	"\x0eClusterService\x12X\n" +
 	"\vGetTopology\x12\x1f.meridian.v1.GetTopologyRequest\x1a .meridian.v1.GetTopologyResponse\"\x06ڑ$\x02\b\x01\x12V\n" +
 	"\x06GetLag\x12\x1a.meridian.v1.GetLagRequest\x1a\x1b.meridian.v1.GetLagResponse\"\x13ڑ$\x0f\x12\x04view\x1a\acluster\x12\\\n" +
@@ -5107,175 +5339,181 @@ func file_meridian_v1_cluster_proto_rawDescGZIP() []byte {
 	return file_meridian_v1_cluster_proto_rawDescData
 }
 
-var file_meridian_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_meridian_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
 var file_meridian_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 59)
 var file_meridian_v1_cluster_proto_goTypes = []any{
-	(Link_State)(0),                  // 0: meridian.v1.Link.State
-	(WorldLink_State)(0),             // 1: meridian.v1.WorldLink.State
-	(Shard_Role)(0),                  // 2: meridian.v1.Shard.Role
-	(*GetTopologyRequest)(nil),       // 3: meridian.v1.GetTopologyRequest
-	(*GetTopologyResponse)(nil),      // 4: meridian.v1.GetTopologyResponse
-	(*Deciders)(nil),                 // 5: meridian.v1.Deciders
-	(*Region)(nil),                   // 6: meridian.v1.Region
-	(*Node)(nil),                     // 7: meridian.v1.Node
-	(*GetLagRequest)(nil),            // 8: meridian.v1.GetLagRequest
-	(*GetLagResponse)(nil),           // 9: meridian.v1.GetLagResponse
-	(*Link)(nil),                     // 10: meridian.v1.Link
-	(*Backlog)(nil),                  // 11: meridian.v1.Backlog
-	(*AtRisk)(nil),                   // 12: meridian.v1.AtRisk
-	(*ShardFault)(nil),               // 13: meridian.v1.ShardFault
-	(*GetWorldRequest)(nil),          // 14: meridian.v1.GetWorldRequest
-	(*GetWorldResponse)(nil),         // 15: meridian.v1.GetWorldResponse
-	(*Environment)(nil),              // 16: meridian.v1.Environment
-	(*Rate)(nil),                     // 17: meridian.v1.Rate
-	(*WorldRegion)(nil),              // 18: meridian.v1.WorldRegion
-	(*WorldNode)(nil),                // 19: meridian.v1.WorldNode
-	(*NodeUsage)(nil),                // 20: meridian.v1.NodeUsage
-	(*RegionSample)(nil),             // 21: meridian.v1.RegionSample
-	(*WorldLink)(nil),                // 22: meridian.v1.WorldLink
-	(*LinkSample)(nil),               // 23: meridian.v1.LinkSample
-	(*GetNodeRequest)(nil),           // 24: meridian.v1.GetNodeRequest
-	(*GetNodeResponse)(nil),          // 25: meridian.v1.GetNodeResponse
-	(*NodeCondition)(nil),            // 26: meridian.v1.NodeCondition
-	(*DiskSyncs)(nil),                // 27: meridian.v1.DiskSyncs
-	(*CertificateEnd)(nil),           // 28: meridian.v1.CertificateEnd
-	(*LogLine)(nil),                  // 29: meridian.v1.LogLine
-	(*ListLanesRequest)(nil),         // 30: meridian.v1.ListLanesRequest
-	(*ListLanesResponse)(nil),        // 31: meridian.v1.ListLanesResponse
-	(*LaneEnds)(nil),                 // 32: meridian.v1.LaneEnds
-	(*GetRetentionRequest)(nil),      // 33: meridian.v1.GetRetentionRequest
-	(*GetRetentionResponse)(nil),     // 34: meridian.v1.GetRetentionResponse
-	(*KeptLane)(nil),                 // 35: meridian.v1.KeptLane
-	(*SkipTransactionsRequest)(nil),  // 36: meridian.v1.SkipTransactionsRequest
-	(*SkipTransactionsResponse)(nil), // 37: meridian.v1.SkipTransactionsResponse
-	(*ListGapsRequest)(nil),          // 38: meridian.v1.ListGapsRequest
-	(*ListGapsResponse)(nil),         // 39: meridian.v1.ListGapsResponse
-	(*RegionGap)(nil),                // 40: meridian.v1.RegionGap
-	(*DigestLaneRequest)(nil),        // 41: meridian.v1.DigestLaneRequest
-	(*DigestLaneResponse)(nil),       // 42: meridian.v1.DigestLaneResponse
-	(*LaneRange)(nil),                // 43: meridian.v1.LaneRange
-	(*DigestLanesRequest)(nil),       // 44: meridian.v1.DigestLanesRequest
-	(*DigestLanesResponse)(nil),      // 45: meridian.v1.DigestLanesResponse
-	(*RangeDigest)(nil),              // 46: meridian.v1.RangeDigest
-	(*ListShardsRequest)(nil),        // 47: meridian.v1.ListShardsRequest
-	(*ListShardsResponse)(nil),       // 48: meridian.v1.ListShardsResponse
-	(*Shard)(nil),                    // 49: meridian.v1.Shard
-	(*AddNodeRequest)(nil),           // 50: meridian.v1.AddNodeRequest
-	(*AddNodeResponse)(nil),          // 51: meridian.v1.AddNodeResponse
-	(*DrainNodeRequest)(nil),         // 52: meridian.v1.DrainNodeRequest
-	(*DrainNodeResponse)(nil),        // 53: meridian.v1.DrainNodeResponse
-	(*RemoveNodeRequest)(nil),        // 54: meridian.v1.RemoveNodeRequest
-	(*RemoveNodeResponse)(nil),       // 55: meridian.v1.RemoveNodeResponse
-	(*MoveShardRequest)(nil),         // 56: meridian.v1.MoveShardRequest
-	(*MoveShardResponse)(nil),        // 57: meridian.v1.MoveShardResponse
-	(*SetReplicationRequest)(nil),    // 58: meridian.v1.SetReplicationRequest
-	(*SetReplicationResponse)(nil),   // 59: meridian.v1.SetReplicationResponse
-	(*RestoreRegionRequest)(nil),     // 60: meridian.v1.RestoreRegionRequest
-	(*RestoreRegionResponse)(nil),    // 61: meridian.v1.RestoreRegionResponse
-	(*UnreachedAddress)(nil),         // 62: meridian.v1.UnreachedAddress
-	(*StalledTransaction)(nil),       // 63: meridian.v1.StalledTransaction
-	(*Origin)(nil),                   // 64: meridian.v1.Origin
-	(*StreamRef)(nil),                // 65: meridian.v1.StreamRef
-	(*Lane)(nil),                     // 66: meridian.v1.Lane
-	(*StreamSettings)(nil),           // 67: meridian.v1.StreamSettings
-	(*PastShards)(nil),               // 68: meridian.v1.PastShards
+	(RegionState)(0),                 // 0: meridian.v1.RegionState
+	(Link_State)(0),                  // 1: meridian.v1.Link.State
+	(Link_Control)(0),                // 2: meridian.v1.Link.Control
+	(WorldLink_State)(0),             // 3: meridian.v1.WorldLink.State
+	(Shard_Role)(0),                  // 4: meridian.v1.Shard.Role
+	(*GetTopologyRequest)(nil),       // 5: meridian.v1.GetTopologyRequest
+	(*GetTopologyResponse)(nil),      // 6: meridian.v1.GetTopologyResponse
+	(*Deciders)(nil),                 // 7: meridian.v1.Deciders
+	(*Region)(nil),                   // 8: meridian.v1.Region
+	(*Node)(nil),                     // 9: meridian.v1.Node
+	(*GetLagRequest)(nil),            // 10: meridian.v1.GetLagRequest
+	(*GetLagResponse)(nil),           // 11: meridian.v1.GetLagResponse
+	(*Link)(nil),                     // 12: meridian.v1.Link
+	(*Backlog)(nil),                  // 13: meridian.v1.Backlog
+	(*AtRisk)(nil),                   // 14: meridian.v1.AtRisk
+	(*ShardFault)(nil),               // 15: meridian.v1.ShardFault
+	(*GetWorldRequest)(nil),          // 16: meridian.v1.GetWorldRequest
+	(*GetWorldResponse)(nil),         // 17: meridian.v1.GetWorldResponse
+	(*Environment)(nil),              // 18: meridian.v1.Environment
+	(*Rate)(nil),                     // 19: meridian.v1.Rate
+	(*WorldRegion)(nil),              // 20: meridian.v1.WorldRegion
+	(*WorldNode)(nil),                // 21: meridian.v1.WorldNode
+	(*NodeUsage)(nil),                // 22: meridian.v1.NodeUsage
+	(*RegionSample)(nil),             // 23: meridian.v1.RegionSample
+	(*WorldLink)(nil),                // 24: meridian.v1.WorldLink
+	(*LinkSample)(nil),               // 25: meridian.v1.LinkSample
+	(*GetNodeRequest)(nil),           // 26: meridian.v1.GetNodeRequest
+	(*GetNodeResponse)(nil),          // 27: meridian.v1.GetNodeResponse
+	(*NodeCondition)(nil),            // 28: meridian.v1.NodeCondition
+	(*DiskSyncs)(nil),                // 29: meridian.v1.DiskSyncs
+	(*CertificateEnd)(nil),           // 30: meridian.v1.CertificateEnd
+	(*LogLine)(nil),                  // 31: meridian.v1.LogLine
+	(*ListLanesRequest)(nil),         // 32: meridian.v1.ListLanesRequest
+	(*ListLanesResponse)(nil),        // 33: meridian.v1.ListLanesResponse
+	(*LaneEnds)(nil),                 // 34: meridian.v1.LaneEnds
+	(*GetRetentionRequest)(nil),      // 35: meridian.v1.GetRetentionRequest
+	(*GetRetentionResponse)(nil),     // 36: meridian.v1.GetRetentionResponse
+	(*KeptLane)(nil),                 // 37: meridian.v1.KeptLane
+	(*SkipTransactionsRequest)(nil),  // 38: meridian.v1.SkipTransactionsRequest
+	(*SkipTransactionsResponse)(nil), // 39: meridian.v1.SkipTransactionsResponse
+	(*ListGapsRequest)(nil),          // 40: meridian.v1.ListGapsRequest
+	(*ListGapsResponse)(nil),         // 41: meridian.v1.ListGapsResponse
+	(*RegionGap)(nil),                // 42: meridian.v1.RegionGap
+	(*DigestLaneRequest)(nil),        // 43: meridian.v1.DigestLaneRequest
+	(*DigestLaneResponse)(nil),       // 44: meridian.v1.DigestLaneResponse
+	(*LaneRange)(nil),                // 45: meridian.v1.LaneRange
+	(*DigestLanesRequest)(nil),       // 46: meridian.v1.DigestLanesRequest
+	(*DigestLanesResponse)(nil),      // 47: meridian.v1.DigestLanesResponse
+	(*RangeDigest)(nil),              // 48: meridian.v1.RangeDigest
+	(*ListShardsRequest)(nil),        // 49: meridian.v1.ListShardsRequest
+	(*ListShardsResponse)(nil),       // 50: meridian.v1.ListShardsResponse
+	(*Shard)(nil),                    // 51: meridian.v1.Shard
+	(*AddNodeRequest)(nil),           // 52: meridian.v1.AddNodeRequest
+	(*AddNodeResponse)(nil),          // 53: meridian.v1.AddNodeResponse
+	(*DrainNodeRequest)(nil),         // 54: meridian.v1.DrainNodeRequest
+	(*DrainNodeResponse)(nil),        // 55: meridian.v1.DrainNodeResponse
+	(*RemoveNodeRequest)(nil),        // 56: meridian.v1.RemoveNodeRequest
+	(*RemoveNodeResponse)(nil),       // 57: meridian.v1.RemoveNodeResponse
+	(*MoveShardRequest)(nil),         // 58: meridian.v1.MoveShardRequest
+	(*MoveShardResponse)(nil),        // 59: meridian.v1.MoveShardResponse
+	(*SetReplicationRequest)(nil),    // 60: meridian.v1.SetReplicationRequest
+	(*SetReplicationResponse)(nil),   // 61: meridian.v1.SetReplicationResponse
+	(*RestoreRegionRequest)(nil),     // 62: meridian.v1.RestoreRegionRequest
+	(*RestoreRegionResponse)(nil),    // 63: meridian.v1.RestoreRegionResponse
+	(*UnreachedAddress)(nil),         // 64: meridian.v1.UnreachedAddress
+	(*StalledTransaction)(nil),       // 65: meridian.v1.StalledTransaction
+	(*Origin)(nil),                   // 66: meridian.v1.Origin
+	(*StreamRef)(nil),                // 67: meridian.v1.StreamRef
+	(*Lane)(nil),                     // 68: meridian.v1.Lane
+	(*StreamSettings)(nil),           // 69: meridian.v1.StreamSettings
+	(*PastShards)(nil),               // 70: meridian.v1.PastShards
 }
 var file_meridian_v1_cluster_proto_depIdxs = []int32{
-	6,  // 0: meridian.v1.GetTopologyResponse.regions:type_name -> meridian.v1.Region
-	7,  // 1: meridian.v1.GetTopologyResponse.nodes:type_name -> meridian.v1.Node
-	5,  // 2: meridian.v1.GetTopologyResponse.deciders:type_name -> meridian.v1.Deciders
-	62, // 3: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
-	10, // 4: meridian.v1.GetLagResponse.inbound:type_name -> meridian.v1.Link
-	10, // 5: meridian.v1.GetLagResponse.outbound:type_name -> meridian.v1.Link
-	12, // 6: meridian.v1.GetLagResponse.at_risk:type_name -> meridian.v1.AtRisk
-	0,  // 7: meridian.v1.Link.state:type_name -> meridian.v1.Link.State
-	11, // 8: meridian.v1.Link.backlog:type_name -> meridian.v1.Backlog
-	13, // 9: meridian.v1.Link.faults:type_name -> meridian.v1.ShardFault
-	63, // 10: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
-	64, // 11: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
-	16, // 12: meridian.v1.GetWorldResponse.environment:type_name -> meridian.v1.Environment
-	18, // 13: meridian.v1.GetWorldResponse.regions:type_name -> meridian.v1.WorldRegion
-	22, // 14: meridian.v1.GetWorldResponse.links:type_name -> meridian.v1.WorldLink
-	12, // 15: meridian.v1.WorldRegion.at_risk:type_name -> meridian.v1.AtRisk
-	17, // 16: meridian.v1.WorldRegion.published:type_name -> meridian.v1.Rate
-	19, // 17: meridian.v1.WorldRegion.nodes:type_name -> meridian.v1.WorldNode
-	21, // 18: meridian.v1.WorldRegion.history:type_name -> meridian.v1.RegionSample
-	7,  // 19: meridian.v1.WorldNode.node:type_name -> meridian.v1.Node
-	20, // 20: meridian.v1.WorldNode.usage:type_name -> meridian.v1.NodeUsage
-	17, // 21: meridian.v1.RegionSample.published:type_name -> meridian.v1.Rate
-	1,  // 22: meridian.v1.WorldLink.state:type_name -> meridian.v1.WorldLink.State
-	10, // 23: meridian.v1.WorldLink.link:type_name -> meridian.v1.Link
-	17, // 24: meridian.v1.WorldLink.rate:type_name -> meridian.v1.Rate
-	23, // 25: meridian.v1.WorldLink.history:type_name -> meridian.v1.LinkSample
-	17, // 26: meridian.v1.LinkSample.rate:type_name -> meridian.v1.Rate
-	7,  // 27: meridian.v1.GetNodeResponse.node:type_name -> meridian.v1.Node
-	20, // 28: meridian.v1.GetNodeResponse.usage:type_name -> meridian.v1.NodeUsage
-	26, // 29: meridian.v1.GetNodeResponse.condition:type_name -> meridian.v1.NodeCondition
-	29, // 30: meridian.v1.GetNodeResponse.log:type_name -> meridian.v1.LogLine
-	27, // 31: meridian.v1.NodeCondition.disk_syncs:type_name -> meridian.v1.DiskSyncs
-	28, // 32: meridian.v1.NodeCondition.certificates:type_name -> meridian.v1.CertificateEnd
-	65, // 33: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
-	32, // 34: meridian.v1.ListLanesResponse.lanes:type_name -> meridian.v1.LaneEnds
-	66, // 35: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
-	65, // 36: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
-	67, // 37: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
-	35, // 38: meridian.v1.GetRetentionResponse.lanes:type_name -> meridian.v1.KeptLane
-	66, // 39: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
-	65, // 40: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
-	63, // 41: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
-	40, // 42: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
-	66, // 43: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
-	65, // 44: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
-	66, // 45: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
-	66, // 46: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
-	65, // 47: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
-	43, // 48: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
-	46, // 49: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
-	42, // 50: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
-	49, // 51: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
-	64, // 52: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
-	2,  // 53: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
-	64, // 54: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
-	68, // 55: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
-	3,  // 56: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
-	8,  // 57: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
-	14, // 58: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
-	24, // 59: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
-	30, // 60: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
-	33, // 61: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
-	38, // 62: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
-	36, // 63: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
-	41, // 64: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
-	44, // 65: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
-	47, // 66: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
-	50, // 67: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
-	52, // 68: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
-	54, // 69: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
-	56, // 70: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
-	58, // 71: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
-	60, // 72: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
-	4,  // 73: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
-	9,  // 74: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
-	15, // 75: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
-	25, // 76: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
-	31, // 77: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
-	34, // 78: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
-	39, // 79: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
-	37, // 80: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
-	42, // 81: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
-	45, // 82: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
-	48, // 83: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
-	51, // 84: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
-	53, // 85: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
-	55, // 86: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
-	57, // 87: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
-	59, // 88: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
-	61, // 89: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
-	73, // [73:90] is the sub-list for method output_type
-	56, // [56:73] is the sub-list for method input_type
-	56, // [56:56] is the sub-list for extension type_name
-	56, // [56:56] is the sub-list for extension extendee
-	0,  // [0:56] is the sub-list for field type_name
+	8,  // 0: meridian.v1.GetTopologyResponse.regions:type_name -> meridian.v1.Region
+	9,  // 1: meridian.v1.GetTopologyResponse.nodes:type_name -> meridian.v1.Node
+	7,  // 2: meridian.v1.GetTopologyResponse.deciders:type_name -> meridian.v1.Deciders
+	9,  // 3: meridian.v1.GetTopologyResponse.witnesses:type_name -> meridian.v1.Node
+	0,  // 4: meridian.v1.Region.state:type_name -> meridian.v1.RegionState
+	64, // 5: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
+	12, // 6: meridian.v1.GetLagResponse.inbound:type_name -> meridian.v1.Link
+	12, // 7: meridian.v1.GetLagResponse.outbound:type_name -> meridian.v1.Link
+	14, // 8: meridian.v1.GetLagResponse.at_risk:type_name -> meridian.v1.AtRisk
+	1,  // 9: meridian.v1.Link.state:type_name -> meridian.v1.Link.State
+	13, // 10: meridian.v1.Link.backlog:type_name -> meridian.v1.Backlog
+	15, // 11: meridian.v1.Link.faults:type_name -> meridian.v1.ShardFault
+	65, // 12: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
+	2,  // 13: meridian.v1.Link.control:type_name -> meridian.v1.Link.Control
+	66, // 14: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
+	18, // 15: meridian.v1.GetWorldResponse.environment:type_name -> meridian.v1.Environment
+	20, // 16: meridian.v1.GetWorldResponse.regions:type_name -> meridian.v1.WorldRegion
+	24, // 17: meridian.v1.GetWorldResponse.links:type_name -> meridian.v1.WorldLink
+	9,  // 18: meridian.v1.GetWorldResponse.witnesses:type_name -> meridian.v1.Node
+	14, // 19: meridian.v1.WorldRegion.at_risk:type_name -> meridian.v1.AtRisk
+	19, // 20: meridian.v1.WorldRegion.published:type_name -> meridian.v1.Rate
+	21, // 21: meridian.v1.WorldRegion.nodes:type_name -> meridian.v1.WorldNode
+	23, // 22: meridian.v1.WorldRegion.history:type_name -> meridian.v1.RegionSample
+	9,  // 23: meridian.v1.WorldNode.node:type_name -> meridian.v1.Node
+	22, // 24: meridian.v1.WorldNode.usage:type_name -> meridian.v1.NodeUsage
+	19, // 25: meridian.v1.RegionSample.published:type_name -> meridian.v1.Rate
+	3,  // 26: meridian.v1.WorldLink.state:type_name -> meridian.v1.WorldLink.State
+	12, // 27: meridian.v1.WorldLink.link:type_name -> meridian.v1.Link
+	19, // 28: meridian.v1.WorldLink.rate:type_name -> meridian.v1.Rate
+	25, // 29: meridian.v1.WorldLink.history:type_name -> meridian.v1.LinkSample
+	19, // 30: meridian.v1.LinkSample.rate:type_name -> meridian.v1.Rate
+	9,  // 31: meridian.v1.GetNodeResponse.node:type_name -> meridian.v1.Node
+	22, // 32: meridian.v1.GetNodeResponse.usage:type_name -> meridian.v1.NodeUsage
+	28, // 33: meridian.v1.GetNodeResponse.condition:type_name -> meridian.v1.NodeCondition
+	31, // 34: meridian.v1.GetNodeResponse.log:type_name -> meridian.v1.LogLine
+	29, // 35: meridian.v1.NodeCondition.disk_syncs:type_name -> meridian.v1.DiskSyncs
+	30, // 36: meridian.v1.NodeCondition.certificates:type_name -> meridian.v1.CertificateEnd
+	67, // 37: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	34, // 38: meridian.v1.ListLanesResponse.lanes:type_name -> meridian.v1.LaneEnds
+	68, // 39: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
+	67, // 40: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
+	69, // 41: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
+	37, // 42: meridian.v1.GetRetentionResponse.lanes:type_name -> meridian.v1.KeptLane
+	68, // 43: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
+	67, // 44: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
+	65, // 45: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
+	42, // 46: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
+	68, // 47: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
+	67, // 48: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
+	68, // 49: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
+	68, // 50: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
+	67, // 51: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	45, // 52: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
+	48, // 53: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
+	44, // 54: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
+	51, // 55: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
+	66, // 56: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
+	4,  // 57: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
+	66, // 58: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
+	70, // 59: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
+	5,  // 60: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
+	10, // 61: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
+	16, // 62: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
+	26, // 63: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
+	32, // 64: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
+	35, // 65: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
+	40, // 66: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
+	38, // 67: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
+	43, // 68: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
+	46, // 69: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
+	49, // 70: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
+	52, // 71: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
+	54, // 72: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
+	56, // 73: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
+	58, // 74: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
+	60, // 75: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
+	62, // 76: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
+	6,  // 77: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
+	11, // 78: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
+	17, // 79: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
+	27, // 80: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
+	33, // 81: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
+	36, // 82: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
+	41, // 83: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
+	39, // 84: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
+	44, // 85: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
+	47, // 86: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
+	50, // 87: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
+	53, // 88: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
+	55, // 89: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
+	57, // 90: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
+	59, // 91: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
+	61, // 92: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
+	63, // 93: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
+	77, // [77:94] is the sub-list for method output_type
+	60, // [60:77] is the sub-list for method input_type
+	60, // [60:60] is the sub-list for extension type_name
+	60, // [60:60] is the sub-list for extension extendee
+	0,  // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_cluster_proto_init() }
@@ -5313,7 +5551,7 @@ func file_meridian_v1_cluster_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_cluster_proto_rawDesc), len(file_meridian_v1_cluster_proto_rawDesc)),
-			NumEnums:      3,
+			NumEnums:      5,
 			NumMessages:   59,
 			NumExtensions: 0,
 			NumServices:   1,

@@ -261,8 +261,11 @@ type PastShards struct {
 	// Number of trailing frames, up to `through`, that none of the other nodes has, indexed by shard number. Empty if no
 	// frames are missing there.
 	ElsewhereLacks []uint64 `protobuf:"varint,4,rep,packed,name=elsewhere_lacks,json=elsewhereLacks,proto3" json:"elsewhere_lacks,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Numbers of the shards of shard sets that have surviving frames, in ascending order. In all lists above, their
+	// entries follow those of the region's own shards.
+	SetShards     []uint32 `protobuf:"varint,45,rep,packed,name=set_shards,json=setShards,proto3" json:"set_shards,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *PastShards) Reset() {
@@ -319,6 +322,13 @@ func (x *PastShards) GetHolders() []*PastHolder {
 func (x *PastShards) GetElsewhereLacks() []uint64 {
 	if x != nil {
 		return x.ElsewhereLacks
+	}
+	return nil
+}
+
+func (x *PastShards) GetSetShards() []uint32 {
+	if x != nil {
+		return x.SetShards
 	}
 	return nil
 }
@@ -1104,13 +1114,15 @@ const file_meridian_v1_common_proto_rawDesc = "" +
 	"\x18meridian/v1/common.proto\x12\vmeridian.v1\x1a google/protobuf/descriptor.proto\"B\n" +
 	"\x06Origin\x12\x16\n" +
 	"\x06region\x18\x01 \x01(\rR\x06region\x12 \n" +
-	"\vincarnation\x18\x02 \x01(\rR\vincarnation\"\xaf\x01\n" +
+	"\vincarnation\x18\x02 \x01(\rR\vincarnation\"\xce\x01\n" +
 	"\n" +
 	"PastShards\x12+\n" +
 	"\x06origin\x18\x01 \x01(\v2\x13.meridian.v1.OriginR\x06origin\x12\x18\n" +
 	"\athrough\x18\x02 \x03(\x04R\athrough\x121\n" +
 	"\aholders\x18\x03 \x03(\v2\x17.meridian.v1.PastHolderR\aholders\x12'\n" +
-	"\x0felsewhere_lacks\x18\x04 \x03(\x04R\x0eelsewhereLacks\"6\n" +
+	"\x0felsewhere_lacks\x18\x04 \x03(\x04R\x0eelsewhereLacks\x12\x1d\n" +
+	"\n" +
+	"set_shards\x18- \x03(\rR\tsetShards\"6\n" +
 	"\n" +
 	"PastHolder\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\rR\x04node\x12\x14\n" +

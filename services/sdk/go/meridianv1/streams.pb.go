@@ -23,6 +23,60 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// A stream's share of a saturated link between regions.
+type StreamPriority int32
+
+const (
+	StreamPriority_STREAM_PRIORITY_UNSPECIFIED StreamPriority = 0
+	StreamPriority_STREAM_PRIORITY_LOW         StreamPriority = 1
+	// The default.
+	StreamPriority_STREAM_PRIORITY_NORMAL StreamPriority = 2
+	StreamPriority_STREAM_PRIORITY_HIGH   StreamPriority = 3
+)
+
+// Enum value maps for StreamPriority.
+var (
+	StreamPriority_name = map[int32]string{
+		0: "STREAM_PRIORITY_UNSPECIFIED",
+		1: "STREAM_PRIORITY_LOW",
+		2: "STREAM_PRIORITY_NORMAL",
+		3: "STREAM_PRIORITY_HIGH",
+	}
+	StreamPriority_value = map[string]int32{
+		"STREAM_PRIORITY_UNSPECIFIED": 0,
+		"STREAM_PRIORITY_LOW":         1,
+		"STREAM_PRIORITY_NORMAL":      2,
+		"STREAM_PRIORITY_HIGH":        3,
+	}
+)
+
+func (x StreamPriority) Enum() *StreamPriority {
+	p := new(StreamPriority)
+	*p = x
+	return p
+}
+
+func (x StreamPriority) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (StreamPriority) Descriptor() protoreflect.EnumDescriptor {
+	return file_meridian_v1_streams_proto_enumTypes[0].Descriptor()
+}
+
+func (StreamPriority) Type() protoreflect.EnumType {
+	return &file_meridian_v1_streams_proto_enumTypes[0]
+}
+
+func (x StreamPriority) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use StreamPriority.Descriptor instead.
+func (StreamPriority) EnumDescriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{0}
+}
+
 // Kafka's `cleanup.policy`. Only the Kafka protocol enforces it, and events are never compacted.
 type CleanupPolicy int32
 
@@ -63,11 +117,11 @@ func (x CleanupPolicy) String() string {
 }
 
 func (CleanupPolicy) Descriptor() protoreflect.EnumDescriptor {
-	return file_meridian_v1_streams_proto_enumTypes[0].Descriptor()
+	return file_meridian_v1_streams_proto_enumTypes[1].Descriptor()
 }
 
 func (CleanupPolicy) Type() protoreflect.EnumType {
-	return &file_meridian_v1_streams_proto_enumTypes[0]
+	return &file_meridian_v1_streams_proto_enumTypes[1]
 }
 
 func (x CleanupPolicy) Number() protoreflect.EnumNumber {
@@ -76,10 +130,70 @@ func (x CleanupPolicy) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CleanupPolicy.Descriptor instead.
 func (CleanupPolicy) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{0}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{1}
 }
 
-// A named, partitioned sequence of events that is available in every region.
+// A region that is removed from a stream goes through these states in order.
+type StreamRegion_State int32
+
+const (
+	StreamRegion_STATE_UNSPECIFIED StreamRegion_State = 0
+	// The region stores and serves the stream.
+	StreamRegion_STATE_ACTIVE StreamRegion_State = 1
+	// The region rejects publishes, and waits until the active regions have its events.
+	StreamRegion_STATE_DRAINING StreamRegion_State = 2
+	// The region's nodes are erasing their copies.
+	StreamRegion_STATE_ERASING StreamRegion_State = 3
+	// No node of the region holds any of the stream's events.
+	StreamRegion_STATE_ERASED StreamRegion_State = 4
+)
+
+// Enum value maps for StreamRegion_State.
+var (
+	StreamRegion_State_name = map[int32]string{
+		0: "STATE_UNSPECIFIED",
+		1: "STATE_ACTIVE",
+		2: "STATE_DRAINING",
+		3: "STATE_ERASING",
+		4: "STATE_ERASED",
+	}
+	StreamRegion_State_value = map[string]int32{
+		"STATE_UNSPECIFIED": 0,
+		"STATE_ACTIVE":      1,
+		"STATE_DRAINING":    2,
+		"STATE_ERASING":     3,
+		"STATE_ERASED":      4,
+	}
+)
+
+func (x StreamRegion_State) Enum() *StreamRegion_State {
+	p := new(StreamRegion_State)
+	*p = x
+	return p
+}
+
+func (x StreamRegion_State) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (StreamRegion_State) Descriptor() protoreflect.EnumDescriptor {
+	return file_meridian_v1_streams_proto_enumTypes[2].Descriptor()
+}
+
+func (StreamRegion_State) Type() protoreflect.EnumType {
+	return &file_meridian_v1_streams_proto_enumTypes[2]
+}
+
+func (x StreamRegion_State) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use StreamRegion_State.Descriptor instead.
+func (StreamRegion_State) EnumDescriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{2, 0}
+}
+
+// A named, partitioned sequence of events. By default, it is available in every region.
 type Stream struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Unique ID. A stream that is deleted and recreated gets a new ID.
@@ -96,8 +210,13 @@ type Stream struct {
 	// The `StreamSettings.cleanup_policy` that applies. A retention limit turns COMPACT into COMPACT_DELETE. Unspecified
 	// if the node is older than release 0.3.0.
 	EffectiveCleanupPolicy CleanupPolicy `protobuf:"varint,7,opt,name=effective_cleanup_policy,json=effectiveCleanupPolicy,proto3,enum=meridian.v1.CleanupPolicy" json:"effective_cleanup_policy,omitempty"`
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	// The shards that store the stream, in each of its regions. Unset if these are the region's own shards, which are
+	// numbered from 0.
+	Shards *ShardRange `protobuf:"bytes,45,opt,name=shards,proto3" json:"shards,omitempty"`
+	// The regions that store the stream or once did, by its own or its tenant's setting. Empty if all regions store it.
+	Regions       []*StreamRegion `protobuf:"bytes,46,rep,name=regions,proto3" json:"regions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Stream) Reset() {
@@ -179,6 +298,172 @@ func (x *Stream) GetEffectiveCleanupPolicy() CleanupPolicy {
 	return CleanupPolicy_CLEANUP_POLICY_UNSPECIFIED
 }
 
+func (x *Stream) GetShards() *ShardRange {
+	if x != nil {
+		return x.Shards
+	}
+	return nil
+}
+
+func (x *Stream) GetRegions() []*StreamRegion {
+	if x != nil {
+		return x.Regions
+	}
+	return nil
+}
+
+// Consecutive shard numbers.
+type ShardRange struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	First         uint32                 `protobuf:"varint,1,opt,name=first,proto3" json:"first,omitempty"`
+	Count         uint32                 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ShardRange) Reset() {
+	*x = ShardRange{}
+	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ShardRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ShardRange) ProtoMessage() {}
+
+func (x *ShardRange) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ShardRange.ProtoReflect.Descriptor instead.
+func (*ShardRange) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ShardRange) GetFirst() uint32 {
+	if x != nil {
+		return x.First
+	}
+	return 0
+}
+
+func (x *ShardRange) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+// A region that stores a restricted stream, or once did.
+type StreamRegion struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	State         StreamRegion_State     `protobuf:"varint,2,opt,name=state,proto3,enum=meridian.v1.StreamRegion_State" json:"state,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StreamRegion) Reset() {
+	*x = StreamRegion{}
+	mi := &file_meridian_v1_streams_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamRegion) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamRegion) ProtoMessage() {}
+
+func (x *StreamRegion) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_streams_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamRegion.ProtoReflect.Descriptor instead.
+func (*StreamRegion) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *StreamRegion) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *StreamRegion) GetState() StreamRegion_State {
+	if x != nil {
+		return x.State
+	}
+	return StreamRegion_STATE_UNSPECIFIED
+}
+
+// The regions that may store a stream.
+type StreamRegions struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Empty for all regions that the stream's tenant may use.
+	Names         []string `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StreamRegions) Reset() {
+	*x = StreamRegions{}
+	mi := &file_meridian_v1_streams_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamRegions) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamRegions) ProtoMessage() {}
+
+func (x *StreamRegions) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_streams_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamRegions.ProtoReflect.Descriptor instead.
+func (*StreamRegions) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *StreamRegions) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
 // The configuration of a stream.
 type StreamSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -206,13 +491,20 @@ type StreamSettings struct {
 	// Input only. It is stored as the label `kafka.cleanup.policy`, which applies if this field is unspecified. Nodes
 	// older than release 0.3.0 ignore the field.
 	CleanupPolicy CleanupPolicy `protobuf:"varint,12,opt,name=cleanup_policy,json=cleanupPolicy,proto3,enum=meridian.v1.CleanupPolicy" json:"cleanup_policy,omitempty"`
+	// Restricts the stream to these regions. Requires feature level 13. If unset in `UpdateStream`, the current value is
+	// preserved. It can be changed only if the stream was created with regions, or with a low or high priority. A region
+	// that was removed cannot be added again. Nodes older than release 0.3.0 ignore the field, so check `Stream.regions`.
+	Regions *StreamRegions `protobuf:"bytes,45,opt,name=regions,proto3" json:"regions,omitempty"`
+	// Requires feature level 13. If unspecified in `UpdateStream`, the current value is preserved. It can be changed under
+	// the same condition as `regions`. Responses leave the default unspecified.
+	Priority      StreamPriority `protobuf:"varint,46,opt,name=priority,proto3,enum=meridian.v1.StreamPriority" json:"priority,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StreamSettings) Reset() {
 	*x = StreamSettings{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	mi := &file_meridian_v1_streams_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -224,7 +516,7 @@ func (x *StreamSettings) String() string {
 func (*StreamSettings) ProtoMessage() {}
 
 func (x *StreamSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	mi := &file_meridian_v1_streams_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -237,7 +529,7 @@ func (x *StreamSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamSettings.ProtoReflect.Descriptor instead.
 func (*StreamSettings) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{1}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *StreamSettings) GetPartitions() uint32 {
@@ -303,6 +595,20 @@ func (x *StreamSettings) GetCleanupPolicy() CleanupPolicy {
 	return CleanupPolicy_CLEANUP_POLICY_UNSPECIFIED
 }
 
+func (x *StreamSettings) GetRegions() *StreamRegions {
+	if x != nil {
+		return x.Regions
+	}
+	return nil
+}
+
+func (x *StreamSettings) GetPriority() StreamPriority {
+	if x != nil {
+		return x.Priority
+	}
+	return StreamPriority_STREAM_PRIORITY_UNSPECIFIED
+}
+
 // Overrides a stream's retention in one region. Unset fields inherit the stream's setting.
 type RegionRetention struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -316,7 +622,7 @@ type RegionRetention struct {
 
 func (x *RegionRetention) Reset() {
 	*x = RegionRetention{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[2]
+	mi := &file_meridian_v1_streams_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -328,7 +634,7 @@ func (x *RegionRetention) String() string {
 func (*RegionRetention) ProtoMessage() {}
 
 func (x *RegionRetention) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[2]
+	mi := &file_meridian_v1_streams_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -341,7 +647,7 @@ func (x *RegionRetention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionRetention.ProtoReflect.Descriptor instead.
 func (*RegionRetention) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{2}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *RegionRetention) GetRetentionMs() uint64 {
@@ -372,7 +678,7 @@ type CreateStreamRequest struct {
 
 func (x *CreateStreamRequest) Reset() {
 	*x = CreateStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[3]
+	mi := &file_meridian_v1_streams_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -384,7 +690,7 @@ func (x *CreateStreamRequest) String() string {
 func (*CreateStreamRequest) ProtoMessage() {}
 
 func (x *CreateStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[3]
+	mi := &file_meridian_v1_streams_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -397,7 +703,7 @@ func (x *CreateStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateStreamRequest.ProtoReflect.Descriptor instead.
 func (*CreateStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{3}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *CreateStreamRequest) GetStream() *StreamRef {
@@ -435,7 +741,7 @@ type CreateStreamResponse struct {
 
 func (x *CreateStreamResponse) Reset() {
 	*x = CreateStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[4]
+	mi := &file_meridian_v1_streams_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -447,7 +753,7 @@ func (x *CreateStreamResponse) String() string {
 func (*CreateStreamResponse) ProtoMessage() {}
 
 func (x *CreateStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[4]
+	mi := &file_meridian_v1_streams_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -460,7 +766,7 @@ func (x *CreateStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateStreamResponse.ProtoReflect.Descriptor instead.
 func (*CreateStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{4}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *CreateStreamResponse) GetStream() *Stream {
@@ -496,7 +802,7 @@ type UnheardNode struct {
 
 func (x *UnheardNode) Reset() {
 	*x = UnheardNode{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[5]
+	mi := &file_meridian_v1_streams_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -508,7 +814,7 @@ func (x *UnheardNode) String() string {
 func (*UnheardNode) ProtoMessage() {}
 
 func (x *UnheardNode) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[5]
+	mi := &file_meridian_v1_streams_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -521,7 +827,7 @@ func (x *UnheardNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnheardNode.ProtoReflect.Descriptor instead.
 func (*UnheardNode) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{5}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *UnheardNode) GetId() uint32 {
@@ -548,7 +854,7 @@ type GetStreamRequest struct {
 
 func (x *GetStreamRequest) Reset() {
 	*x = GetStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[6]
+	mi := &file_meridian_v1_streams_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -560,7 +866,7 @@ func (x *GetStreamRequest) String() string {
 func (*GetStreamRequest) ProtoMessage() {}
 
 func (x *GetStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[6]
+	mi := &file_meridian_v1_streams_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -573,7 +879,7 @@ func (x *GetStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStreamRequest.ProtoReflect.Descriptor instead.
 func (*GetStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{6}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GetStreamRequest) GetStream() *StreamRef {
@@ -593,7 +899,7 @@ type GetStreamResponse struct {
 
 func (x *GetStreamResponse) Reset() {
 	*x = GetStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[7]
+	mi := &file_meridian_v1_streams_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -605,7 +911,7 @@ func (x *GetStreamResponse) String() string {
 func (*GetStreamResponse) ProtoMessage() {}
 
 func (x *GetStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[7]
+	mi := &file_meridian_v1_streams_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -618,7 +924,7 @@ func (x *GetStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStreamResponse.ProtoReflect.Descriptor instead.
 func (*GetStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{7}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GetStreamResponse) GetStream() *Stream {
@@ -645,7 +951,7 @@ type ListStreamsRequest struct {
 
 func (x *ListStreamsRequest) Reset() {
 	*x = ListStreamsRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[8]
+	mi := &file_meridian_v1_streams_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -657,7 +963,7 @@ func (x *ListStreamsRequest) String() string {
 func (*ListStreamsRequest) ProtoMessage() {}
 
 func (x *ListStreamsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[8]
+	mi := &file_meridian_v1_streams_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -670,7 +976,7 @@ func (x *ListStreamsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStreamsRequest.ProtoReflect.Descriptor instead.
 func (*ListStreamsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{8}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListStreamsRequest) GetTenant() string {
@@ -715,7 +1021,7 @@ type ListStreamsResponse struct {
 
 func (x *ListStreamsResponse) Reset() {
 	*x = ListStreamsResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[9]
+	mi := &file_meridian_v1_streams_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -727,7 +1033,7 @@ func (x *ListStreamsResponse) String() string {
 func (*ListStreamsResponse) ProtoMessage() {}
 
 func (x *ListStreamsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[9]
+	mi := &file_meridian_v1_streams_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -740,7 +1046,7 @@ func (x *ListStreamsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStreamsResponse.ProtoReflect.Descriptor instead.
 func (*ListStreamsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{9}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListStreamsResponse) GetStreams() []*Stream {
@@ -783,7 +1089,7 @@ type UpdateStreamRequest struct {
 
 func (x *UpdateStreamRequest) Reset() {
 	*x = UpdateStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[10]
+	mi := &file_meridian_v1_streams_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -795,7 +1101,7 @@ func (x *UpdateStreamRequest) String() string {
 func (*UpdateStreamRequest) ProtoMessage() {}
 
 func (x *UpdateStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[10]
+	mi := &file_meridian_v1_streams_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -808,7 +1114,7 @@ func (x *UpdateStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateStreamRequest.ProtoReflect.Descriptor instead.
 func (*UpdateStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{10}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *UpdateStreamRequest) GetStream() *StreamRef {
@@ -856,7 +1162,7 @@ type UpdateStreamResponse struct {
 
 func (x *UpdateStreamResponse) Reset() {
 	*x = UpdateStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[11]
+	mi := &file_meridian_v1_streams_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -868,7 +1174,7 @@ func (x *UpdateStreamResponse) String() string {
 func (*UpdateStreamResponse) ProtoMessage() {}
 
 func (x *UpdateStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[11]
+	mi := &file_meridian_v1_streams_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -881,7 +1187,7 @@ func (x *UpdateStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateStreamResponse.ProtoReflect.Descriptor instead.
 func (*UpdateStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{11}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *UpdateStreamResponse) GetStream() *Stream {
@@ -907,7 +1213,7 @@ type DeleteStreamRequest struct {
 
 func (x *DeleteStreamRequest) Reset() {
 	*x = DeleteStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[12]
+	mi := &file_meridian_v1_streams_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -919,7 +1225,7 @@ func (x *DeleteStreamRequest) String() string {
 func (*DeleteStreamRequest) ProtoMessage() {}
 
 func (x *DeleteStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[12]
+	mi := &file_meridian_v1_streams_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -932,7 +1238,7 @@ func (x *DeleteStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteStreamRequest.ProtoReflect.Descriptor instead.
 func (*DeleteStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DeleteStreamRequest) GetStream() *StreamRef {
@@ -967,7 +1273,7 @@ type DeleteStreamResponse struct {
 
 func (x *DeleteStreamResponse) Reset() {
 	*x = DeleteStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[13]
+	mi := &file_meridian_v1_streams_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -979,7 +1285,7 @@ func (x *DeleteStreamResponse) String() string {
 func (*DeleteStreamResponse) ProtoMessage() {}
 
 func (x *DeleteStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[13]
+	mi := &file_meridian_v1_streams_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -992,7 +1298,7 @@ func (x *DeleteStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteStreamResponse.ProtoReflect.Descriptor instead.
 func (*DeleteStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeleteStreamResponse) GetUnheard() []*UnheardNode {
@@ -1015,7 +1321,7 @@ type TrimStreamRequest struct {
 
 func (x *TrimStreamRequest) Reset() {
 	*x = TrimStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[14]
+	mi := &file_meridian_v1_streams_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1027,7 +1333,7 @@ func (x *TrimStreamRequest) String() string {
 func (*TrimStreamRequest) ProtoMessage() {}
 
 func (x *TrimStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[14]
+	mi := &file_meridian_v1_streams_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1040,7 +1346,7 @@ func (x *TrimStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimStreamRequest.ProtoReflect.Descriptor instead.
 func (*TrimStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *TrimStreamRequest) GetStream() *StreamRef {
@@ -1066,7 +1372,7 @@ type TrimStreamResponse struct {
 
 func (x *TrimStreamResponse) Reset() {
 	*x = TrimStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[15]
+	mi := &file_meridian_v1_streams_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1078,7 +1384,7 @@ func (x *TrimStreamResponse) String() string {
 func (*TrimStreamResponse) ProtoMessage() {}
 
 func (x *TrimStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[15]
+	mi := &file_meridian_v1_streams_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1091,7 +1397,7 @@ func (x *TrimStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimStreamResponse.ProtoReflect.Descriptor instead.
 func (*TrimStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{18}
 }
 
 // Request message for `ListDeletions`.
@@ -1109,7 +1415,7 @@ type ListDeletionsRequest struct {
 
 func (x *ListDeletionsRequest) Reset() {
 	*x = ListDeletionsRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[16]
+	mi := &file_meridian_v1_streams_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1121,7 +1427,7 @@ func (x *ListDeletionsRequest) String() string {
 func (*ListDeletionsRequest) ProtoMessage() {}
 
 func (x *ListDeletionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[16]
+	mi := &file_meridian_v1_streams_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1134,7 +1440,7 @@ func (x *ListDeletionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletionsRequest.ProtoReflect.Descriptor instead.
 func (*ListDeletionsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListDeletionsRequest) GetTenant() string {
@@ -1170,7 +1476,7 @@ type ListDeletionsResponse struct {
 
 func (x *ListDeletionsResponse) Reset() {
 	*x = ListDeletionsResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[17]
+	mi := &file_meridian_v1_streams_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1182,7 +1488,7 @@ func (x *ListDeletionsResponse) String() string {
 func (*ListDeletionsResponse) ProtoMessage() {}
 
 func (x *ListDeletionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[17]
+	mi := &file_meridian_v1_streams_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1195,7 +1501,7 @@ func (x *ListDeletionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletionsResponse.ProtoReflect.Descriptor instead.
 func (*ListDeletionsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListDeletionsResponse) GetDeletions() []*Deletion {
@@ -1231,7 +1537,7 @@ type Deletion struct {
 
 func (x *Deletion) Reset() {
 	*x = Deletion{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[18]
+	mi := &file_meridian_v1_streams_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1243,7 +1549,7 @@ func (x *Deletion) String() string {
 func (*Deletion) ProtoMessage() {}
 
 func (x *Deletion) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[18]
+	mi := &file_meridian_v1_streams_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1256,7 +1562,7 @@ func (x *Deletion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Deletion.ProtoReflect.Descriptor instead.
 func (*Deletion) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Deletion) GetStream() *Stream {
@@ -1310,7 +1616,7 @@ type StrayEvents struct {
 
 func (x *StrayEvents) Reset() {
 	*x = StrayEvents{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[19]
+	mi := &file_meridian_v1_streams_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1322,7 +1628,7 @@ func (x *StrayEvents) String() string {
 func (*StrayEvents) ProtoMessage() {}
 
 func (x *StrayEvents) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[19]
+	mi := &file_meridian_v1_streams_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1335,7 +1641,7 @@ func (x *StrayEvents) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StrayEvents.ProtoReflect.Descriptor instead.
 func (*StrayEvents) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *StrayEvents) GetLane() *Lane {
@@ -1381,7 +1687,7 @@ type SettleDeletionRequest struct {
 
 func (x *SettleDeletionRequest) Reset() {
 	*x = SettleDeletionRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[20]
+	mi := &file_meridian_v1_streams_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1393,7 +1699,7 @@ func (x *SettleDeletionRequest) String() string {
 func (*SettleDeletionRequest) ProtoMessage() {}
 
 func (x *SettleDeletionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[20]
+	mi := &file_meridian_v1_streams_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1406,7 +1712,7 @@ func (x *SettleDeletionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleDeletionRequest.ProtoReflect.Descriptor instead.
 func (*SettleDeletionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SettleDeletionRequest) GetTenant() string {
@@ -1439,7 +1745,7 @@ type SettleDeletionResponse struct {
 
 func (x *SettleDeletionResponse) Reset() {
 	*x = SettleDeletionResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[21]
+	mi := &file_meridian_v1_streams_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1451,7 +1757,7 @@ func (x *SettleDeletionResponse) String() string {
 func (*SettleDeletionResponse) ProtoMessage() {}
 
 func (x *SettleDeletionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[21]
+	mi := &file_meridian_v1_streams_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1464,14 +1770,14 @@ func (x *SettleDeletionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleDeletionResponse.ProtoReflect.Descriptor instead.
 func (*SettleDeletionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{24}
 }
 
 var File_meridian_v1_streams_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\n" +
-	"\x19meridian/v1/streams.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\xf5\x02\n" +
+	"\x19meridian/v1/streams.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\xdb\x03\n" +
 	"\x06Stream\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
 	"\x04name\x18\x02 \x01(\v2\x16.meridian.v1.StreamRefR\x04name\x127\n" +
@@ -1479,8 +1785,25 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\rcreated_at_ms\x18\x04 \x01(\x04R\vcreatedAtMs\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\x04R\aversion\x12B\n" +
 	"\x1beffective_max_message_bytes\x18\x06 \x01(\x04H\x00R\x18effectiveMaxMessageBytes\x88\x01\x01\x12T\n" +
-	"\x18effective_cleanup_policy\x18\a \x01(\x0e2\x1a.meridian.v1.CleanupPolicyR\x16effectiveCleanupPolicyB\x1e\n" +
-	"\x1c_effective_max_message_bytes\"\xdf\x05\n" +
+	"\x18effective_cleanup_policy\x18\a \x01(\x0e2\x1a.meridian.v1.CleanupPolicyR\x16effectiveCleanupPolicy\x12/\n" +
+	"\x06shards\x18- \x01(\v2\x17.meridian.v1.ShardRangeR\x06shards\x123\n" +
+	"\aregions\x18. \x03(\v2\x19.meridian.v1.StreamRegionR\aregionsB\x1e\n" +
+	"\x1c_effective_max_message_bytes\"8\n" +
+	"\n" +
+	"ShardRange\x12\x14\n" +
+	"\x05first\x18\x01 \x01(\rR\x05first\x12\x14\n" +
+	"\x05count\x18\x02 \x01(\rR\x05count\"\xc4\x01\n" +
+	"\fStreamRegion\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
+	"\x05state\x18\x02 \x01(\x0e2\x1f.meridian.v1.StreamRegion.StateR\x05state\"i\n" +
+	"\x05State\x12\x15\n" +
+	"\x11STATE_UNSPECIFIED\x10\x00\x12\x10\n" +
+	"\fSTATE_ACTIVE\x10\x01\x12\x12\n" +
+	"\x0eSTATE_DRAINING\x10\x02\x12\x11\n" +
+	"\rSTATE_ERASING\x10\x03\x12\x10\n" +
+	"\fSTATE_ERASED\x10\x04\"%\n" +
+	"\rStreamRegions\x12\x14\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xce\x06\n" +
 	"\x0eStreamSettings\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rR\n" +
@@ -1494,7 +1817,9 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\x13deletion_protection\x18\n" +
 	" \x01(\bH\x02R\x12deletionProtection\x88\x01\x01\x12/\n" +
 	"\x11max_message_bytes\x18\v \x01(\x04H\x03R\x0fmaxMessageBytes\x88\x01\x01\x12A\n" +
-	"\x0ecleanup_policy\x18\f \x01(\x0e2\x1a.meridian.v1.CleanupPolicyR\rcleanupPolicy\x1a9\n" +
+	"\x0ecleanup_policy\x18\f \x01(\x0e2\x1a.meridian.v1.CleanupPolicyR\rcleanupPolicy\x124\n" +
+	"\aregions\x18- \x01(\v2\x1a.meridian.v1.StreamRegionsR\aregions\x127\n" +
+	"\bpriority\x18. \x01(\x0e2\x1b.meridian.v1.StreamPriorityR\bpriority\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a`\n" +
@@ -1578,7 +1903,12 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x1b\n" +
 	"\tstream_id\x18\x02 \x01(\x04R\bstreamId\x120\n" +
 	"\x06strays\x18\x03 \x03(\v2\x18.meridian.v1.StrayEventsR\x06strays\"\x18\n" +
-	"\x16SettleDeletionResponse*\x89\x01\n" +
+	"\x16SettleDeletionResponse*\x80\x01\n" +
+	"\x0eStreamPriority\x12\x1f\n" +
+	"\x1bSTREAM_PRIORITY_UNSPECIFIED\x10\x00\x12\x17\n" +
+	"\x13STREAM_PRIORITY_LOW\x10\x01\x12\x1a\n" +
+	"\x16STREAM_PRIORITY_NORMAL\x10\x02\x12\x18\n" +
+	"\x14STREAM_PRIORITY_HIGH\x10\x03*\x89\x01\n" +
 	"\rCleanupPolicy\x12\x1e\n" +
 	"\x1aCLEANUP_POLICY_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15CLEANUP_POLICY_DELETE\x10\x01\x12\x1a\n" +
@@ -1615,85 +1945,95 @@ func file_meridian_v1_streams_proto_rawDescGZIP() []byte {
 	return file_meridian_v1_streams_proto_rawDescData
 }
 
-var file_meridian_v1_streams_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_meridian_v1_streams_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
+var file_meridian_v1_streams_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_meridian_v1_streams_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_meridian_v1_streams_proto_goTypes = []any{
-	(CleanupPolicy)(0),             // 0: meridian.v1.CleanupPolicy
-	(*Stream)(nil),                 // 1: meridian.v1.Stream
-	(*StreamSettings)(nil),         // 2: meridian.v1.StreamSettings
-	(*RegionRetention)(nil),        // 3: meridian.v1.RegionRetention
-	(*CreateStreamRequest)(nil),    // 4: meridian.v1.CreateStreamRequest
-	(*CreateStreamResponse)(nil),   // 5: meridian.v1.CreateStreamResponse
-	(*UnheardNode)(nil),            // 6: meridian.v1.UnheardNode
-	(*GetStreamRequest)(nil),       // 7: meridian.v1.GetStreamRequest
-	(*GetStreamResponse)(nil),      // 8: meridian.v1.GetStreamResponse
-	(*ListStreamsRequest)(nil),     // 9: meridian.v1.ListStreamsRequest
-	(*ListStreamsResponse)(nil),    // 10: meridian.v1.ListStreamsResponse
-	(*UpdateStreamRequest)(nil),    // 11: meridian.v1.UpdateStreamRequest
-	(*UpdateStreamResponse)(nil),   // 12: meridian.v1.UpdateStreamResponse
-	(*DeleteStreamRequest)(nil),    // 13: meridian.v1.DeleteStreamRequest
-	(*DeleteStreamResponse)(nil),   // 14: meridian.v1.DeleteStreamResponse
-	(*TrimStreamRequest)(nil),      // 15: meridian.v1.TrimStreamRequest
-	(*TrimStreamResponse)(nil),     // 16: meridian.v1.TrimStreamResponse
-	(*ListDeletionsRequest)(nil),   // 17: meridian.v1.ListDeletionsRequest
-	(*ListDeletionsResponse)(nil),  // 18: meridian.v1.ListDeletionsResponse
-	(*Deletion)(nil),               // 19: meridian.v1.Deletion
-	(*StrayEvents)(nil),            // 20: meridian.v1.StrayEvents
-	(*SettleDeletionRequest)(nil),  // 21: meridian.v1.SettleDeletionRequest
-	(*SettleDeletionResponse)(nil), // 22: meridian.v1.SettleDeletionResponse
-	nil,                            // 23: meridian.v1.StreamSettings.LabelsEntry
-	nil,                            // 24: meridian.v1.StreamSettings.RegionRetentionEntry
-	(*StreamRef)(nil),              // 25: meridian.v1.StreamRef
-	(*Lane)(nil),                   // 26: meridian.v1.Lane
+	(StreamPriority)(0),            // 0: meridian.v1.StreamPriority
+	(CleanupPolicy)(0),             // 1: meridian.v1.CleanupPolicy
+	(StreamRegion_State)(0),        // 2: meridian.v1.StreamRegion.State
+	(*Stream)(nil),                 // 3: meridian.v1.Stream
+	(*ShardRange)(nil),             // 4: meridian.v1.ShardRange
+	(*StreamRegion)(nil),           // 5: meridian.v1.StreamRegion
+	(*StreamRegions)(nil),          // 6: meridian.v1.StreamRegions
+	(*StreamSettings)(nil),         // 7: meridian.v1.StreamSettings
+	(*RegionRetention)(nil),        // 8: meridian.v1.RegionRetention
+	(*CreateStreamRequest)(nil),    // 9: meridian.v1.CreateStreamRequest
+	(*CreateStreamResponse)(nil),   // 10: meridian.v1.CreateStreamResponse
+	(*UnheardNode)(nil),            // 11: meridian.v1.UnheardNode
+	(*GetStreamRequest)(nil),       // 12: meridian.v1.GetStreamRequest
+	(*GetStreamResponse)(nil),      // 13: meridian.v1.GetStreamResponse
+	(*ListStreamsRequest)(nil),     // 14: meridian.v1.ListStreamsRequest
+	(*ListStreamsResponse)(nil),    // 15: meridian.v1.ListStreamsResponse
+	(*UpdateStreamRequest)(nil),    // 16: meridian.v1.UpdateStreamRequest
+	(*UpdateStreamResponse)(nil),   // 17: meridian.v1.UpdateStreamResponse
+	(*DeleteStreamRequest)(nil),    // 18: meridian.v1.DeleteStreamRequest
+	(*DeleteStreamResponse)(nil),   // 19: meridian.v1.DeleteStreamResponse
+	(*TrimStreamRequest)(nil),      // 20: meridian.v1.TrimStreamRequest
+	(*TrimStreamResponse)(nil),     // 21: meridian.v1.TrimStreamResponse
+	(*ListDeletionsRequest)(nil),   // 22: meridian.v1.ListDeletionsRequest
+	(*ListDeletionsResponse)(nil),  // 23: meridian.v1.ListDeletionsResponse
+	(*Deletion)(nil),               // 24: meridian.v1.Deletion
+	(*StrayEvents)(nil),            // 25: meridian.v1.StrayEvents
+	(*SettleDeletionRequest)(nil),  // 26: meridian.v1.SettleDeletionRequest
+	(*SettleDeletionResponse)(nil), // 27: meridian.v1.SettleDeletionResponse
+	nil,                            // 28: meridian.v1.StreamSettings.LabelsEntry
+	nil,                            // 29: meridian.v1.StreamSettings.RegionRetentionEntry
+	(*StreamRef)(nil),              // 30: meridian.v1.StreamRef
+	(*Lane)(nil),                   // 31: meridian.v1.Lane
 }
 var file_meridian_v1_streams_proto_depIdxs = []int32{
-	25, // 0: meridian.v1.Stream.name:type_name -> meridian.v1.StreamRef
-	2,  // 1: meridian.v1.Stream.settings:type_name -> meridian.v1.StreamSettings
-	0,  // 2: meridian.v1.Stream.effective_cleanup_policy:type_name -> meridian.v1.CleanupPolicy
-	23, // 3: meridian.v1.StreamSettings.labels:type_name -> meridian.v1.StreamSettings.LabelsEntry
-	24, // 4: meridian.v1.StreamSettings.region_retention:type_name -> meridian.v1.StreamSettings.RegionRetentionEntry
-	0,  // 5: meridian.v1.StreamSettings.cleanup_policy:type_name -> meridian.v1.CleanupPolicy
-	25, // 6: meridian.v1.CreateStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	2,  // 7: meridian.v1.CreateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
-	1,  // 8: meridian.v1.CreateStreamResponse.stream:type_name -> meridian.v1.Stream
-	6,  // 9: meridian.v1.CreateStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
-	25, // 10: meridian.v1.GetStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	1,  // 11: meridian.v1.GetStreamResponse.stream:type_name -> meridian.v1.Stream
-	1,  // 12: meridian.v1.ListStreamsResponse.streams:type_name -> meridian.v1.Stream
-	25, // 13: meridian.v1.UpdateStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	2,  // 14: meridian.v1.UpdateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
-	1,  // 15: meridian.v1.UpdateStreamResponse.stream:type_name -> meridian.v1.Stream
-	25, // 16: meridian.v1.DeleteStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	6,  // 17: meridian.v1.DeleteStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
-	25, // 18: meridian.v1.TrimStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	19, // 19: meridian.v1.ListDeletionsResponse.deletions:type_name -> meridian.v1.Deletion
-	1,  // 20: meridian.v1.Deletion.stream:type_name -> meridian.v1.Stream
-	6,  // 21: meridian.v1.Deletion.unheard:type_name -> meridian.v1.UnheardNode
-	20, // 22: meridian.v1.Deletion.strays:type_name -> meridian.v1.StrayEvents
-	26, // 23: meridian.v1.StrayEvents.lane:type_name -> meridian.v1.Lane
-	20, // 24: meridian.v1.SettleDeletionRequest.strays:type_name -> meridian.v1.StrayEvents
-	3,  // 25: meridian.v1.StreamSettings.RegionRetentionEntry.value:type_name -> meridian.v1.RegionRetention
-	4,  // 26: meridian.v1.StreamService.CreateStream:input_type -> meridian.v1.CreateStreamRequest
-	7,  // 27: meridian.v1.StreamService.GetStream:input_type -> meridian.v1.GetStreamRequest
-	9,  // 28: meridian.v1.StreamService.ListStreams:input_type -> meridian.v1.ListStreamsRequest
-	11, // 29: meridian.v1.StreamService.UpdateStream:input_type -> meridian.v1.UpdateStreamRequest
-	13, // 30: meridian.v1.StreamService.DeleteStream:input_type -> meridian.v1.DeleteStreamRequest
-	15, // 31: meridian.v1.StreamService.TrimStream:input_type -> meridian.v1.TrimStreamRequest
-	17, // 32: meridian.v1.StreamService.ListDeletions:input_type -> meridian.v1.ListDeletionsRequest
-	21, // 33: meridian.v1.StreamService.SettleDeletion:input_type -> meridian.v1.SettleDeletionRequest
-	5,  // 34: meridian.v1.StreamService.CreateStream:output_type -> meridian.v1.CreateStreamResponse
-	8,  // 35: meridian.v1.StreamService.GetStream:output_type -> meridian.v1.GetStreamResponse
-	10, // 36: meridian.v1.StreamService.ListStreams:output_type -> meridian.v1.ListStreamsResponse
-	12, // 37: meridian.v1.StreamService.UpdateStream:output_type -> meridian.v1.UpdateStreamResponse
-	14, // 38: meridian.v1.StreamService.DeleteStream:output_type -> meridian.v1.DeleteStreamResponse
-	16, // 39: meridian.v1.StreamService.TrimStream:output_type -> meridian.v1.TrimStreamResponse
-	18, // 40: meridian.v1.StreamService.ListDeletions:output_type -> meridian.v1.ListDeletionsResponse
-	22, // 41: meridian.v1.StreamService.SettleDeletion:output_type -> meridian.v1.SettleDeletionResponse
-	34, // [34:42] is the sub-list for method output_type
-	26, // [26:34] is the sub-list for method input_type
-	26, // [26:26] is the sub-list for extension type_name
-	26, // [26:26] is the sub-list for extension extendee
-	0,  // [0:26] is the sub-list for field type_name
+	30, // 0: meridian.v1.Stream.name:type_name -> meridian.v1.StreamRef
+	7,  // 1: meridian.v1.Stream.settings:type_name -> meridian.v1.StreamSettings
+	1,  // 2: meridian.v1.Stream.effective_cleanup_policy:type_name -> meridian.v1.CleanupPolicy
+	4,  // 3: meridian.v1.Stream.shards:type_name -> meridian.v1.ShardRange
+	5,  // 4: meridian.v1.Stream.regions:type_name -> meridian.v1.StreamRegion
+	2,  // 5: meridian.v1.StreamRegion.state:type_name -> meridian.v1.StreamRegion.State
+	28, // 6: meridian.v1.StreamSettings.labels:type_name -> meridian.v1.StreamSettings.LabelsEntry
+	29, // 7: meridian.v1.StreamSettings.region_retention:type_name -> meridian.v1.StreamSettings.RegionRetentionEntry
+	1,  // 8: meridian.v1.StreamSettings.cleanup_policy:type_name -> meridian.v1.CleanupPolicy
+	6,  // 9: meridian.v1.StreamSettings.regions:type_name -> meridian.v1.StreamRegions
+	0,  // 10: meridian.v1.StreamSettings.priority:type_name -> meridian.v1.StreamPriority
+	30, // 11: meridian.v1.CreateStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	7,  // 12: meridian.v1.CreateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
+	3,  // 13: meridian.v1.CreateStreamResponse.stream:type_name -> meridian.v1.Stream
+	11, // 14: meridian.v1.CreateStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
+	30, // 15: meridian.v1.GetStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	3,  // 16: meridian.v1.GetStreamResponse.stream:type_name -> meridian.v1.Stream
+	3,  // 17: meridian.v1.ListStreamsResponse.streams:type_name -> meridian.v1.Stream
+	30, // 18: meridian.v1.UpdateStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	7,  // 19: meridian.v1.UpdateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
+	3,  // 20: meridian.v1.UpdateStreamResponse.stream:type_name -> meridian.v1.Stream
+	30, // 21: meridian.v1.DeleteStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	11, // 22: meridian.v1.DeleteStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
+	30, // 23: meridian.v1.TrimStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	24, // 24: meridian.v1.ListDeletionsResponse.deletions:type_name -> meridian.v1.Deletion
+	3,  // 25: meridian.v1.Deletion.stream:type_name -> meridian.v1.Stream
+	11, // 26: meridian.v1.Deletion.unheard:type_name -> meridian.v1.UnheardNode
+	25, // 27: meridian.v1.Deletion.strays:type_name -> meridian.v1.StrayEvents
+	31, // 28: meridian.v1.StrayEvents.lane:type_name -> meridian.v1.Lane
+	25, // 29: meridian.v1.SettleDeletionRequest.strays:type_name -> meridian.v1.StrayEvents
+	8,  // 30: meridian.v1.StreamSettings.RegionRetentionEntry.value:type_name -> meridian.v1.RegionRetention
+	9,  // 31: meridian.v1.StreamService.CreateStream:input_type -> meridian.v1.CreateStreamRequest
+	12, // 32: meridian.v1.StreamService.GetStream:input_type -> meridian.v1.GetStreamRequest
+	14, // 33: meridian.v1.StreamService.ListStreams:input_type -> meridian.v1.ListStreamsRequest
+	16, // 34: meridian.v1.StreamService.UpdateStream:input_type -> meridian.v1.UpdateStreamRequest
+	18, // 35: meridian.v1.StreamService.DeleteStream:input_type -> meridian.v1.DeleteStreamRequest
+	20, // 36: meridian.v1.StreamService.TrimStream:input_type -> meridian.v1.TrimStreamRequest
+	22, // 37: meridian.v1.StreamService.ListDeletions:input_type -> meridian.v1.ListDeletionsRequest
+	26, // 38: meridian.v1.StreamService.SettleDeletion:input_type -> meridian.v1.SettleDeletionRequest
+	10, // 39: meridian.v1.StreamService.CreateStream:output_type -> meridian.v1.CreateStreamResponse
+	13, // 40: meridian.v1.StreamService.GetStream:output_type -> meridian.v1.GetStreamResponse
+	15, // 41: meridian.v1.StreamService.ListStreams:output_type -> meridian.v1.ListStreamsResponse
+	17, // 42: meridian.v1.StreamService.UpdateStream:output_type -> meridian.v1.UpdateStreamResponse
+	19, // 43: meridian.v1.StreamService.DeleteStream:output_type -> meridian.v1.DeleteStreamResponse
+	21, // 44: meridian.v1.StreamService.TrimStream:output_type -> meridian.v1.TrimStreamResponse
+	23, // 45: meridian.v1.StreamService.ListDeletions:output_type -> meridian.v1.ListDeletionsResponse
+	27, // 46: meridian.v1.StreamService.SettleDeletion:output_type -> meridian.v1.SettleDeletionResponse
+	39, // [39:47] is the sub-list for method output_type
+	31, // [31:39] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_streams_proto_init() }
@@ -1703,15 +2043,15 @@ func file_meridian_v1_streams_proto_init() {
 	}
 	file_meridian_v1_common_proto_init()
 	file_meridian_v1_streams_proto_msgTypes[0].OneofWrappers = []any{}
-	file_meridian_v1_streams_proto_msgTypes[1].OneofWrappers = []any{}
-	file_meridian_v1_streams_proto_msgTypes[2].OneofWrappers = []any{}
+	file_meridian_v1_streams_proto_msgTypes[4].OneofWrappers = []any{}
+	file_meridian_v1_streams_proto_msgTypes[5].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_streams_proto_rawDesc), len(file_meridian_v1_streams_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   24,
+			NumEnums:      3,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

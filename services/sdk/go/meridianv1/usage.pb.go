@@ -875,6 +875,8 @@ type BillingFact struct {
 	//	*BillingFact_OrganisationDeleted
 	//	*BillingFact_RateCard
 	//	*BillingFact_Invoice
+	//	*BillingFact_RegionRemoved
+	//	*BillingFact_StreamRegions
 	Fact          isBillingFact_Fact `protobuf_oneof:"fact"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1003,6 +1005,24 @@ func (x *BillingFact) GetInvoice() *Invoice {
 	return nil
 }
 
+func (x *BillingFact) GetRegionRemoved() uint32 {
+	if x != nil {
+		if x, ok := x.Fact.(*BillingFact_RegionRemoved); ok {
+			return x.RegionRemoved
+		}
+	}
+	return 0
+}
+
+func (x *BillingFact) GetStreamRegions() *StreamRegionsFact {
+	if x != nil {
+		if x, ok := x.Fact.(*BillingFact_StreamRegions); ok {
+			return x.StreamRegions
+		}
+	}
+	return nil
+}
+
 type isBillingFact_Fact interface {
 	isBillingFact_Fact()
 }
@@ -1043,6 +1063,15 @@ type BillingFact_Invoice struct {
 	Invoice *Invoice `protobuf:"bytes,10,opt,name=invoice,proto3,oneof"`
 }
 
+type BillingFact_RegionRemoved struct {
+	// ID of a region that was removed from the cluster. It writes no more usage frames.
+	RegionRemoved uint32 `protobuf:"varint,55,opt,name=region_removed,json=regionRemoved,proto3,oneof"`
+}
+
+type BillingFact_StreamRegions struct {
+	StreamRegions *StreamRegionsFact `protobuf:"bytes,56,opt,name=stream_regions,json=streamRegions,proto3,oneof"`
+}
+
 func (*BillingFact_Metering) isBillingFact_Fact() {}
 
 func (*BillingFact_Region) isBillingFact_Fact() {}
@@ -1059,7 +1088,11 @@ func (*BillingFact_RateCard) isBillingFact_Fact() {}
 
 func (*BillingFact_Invoice) isBillingFact_Fact() {}
 
-// Records the name of a region.
+func (*BillingFact_RegionRemoved) isBillingFact_Fact() {}
+
+func (*BillingFact_StreamRegions) isBillingFact_Fact() {}
+
+// Records the name of a region, and that its metering starts.
 type RegionFact struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Id            uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1173,6 +1206,69 @@ func (x *TenantFact) GetDeleted() bool {
 	return false
 }
 
+// Records which regions store a stream from now on. A stream without this fact is stored in all regions. For a stream
+// that is created with its own regions, this fact precedes the creation.
+type StreamRegionsFact struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Id     uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
+	Tenant uint32                 `protobuf:"varint,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	// IDs of the regions. Empty for all regions.
+	Regions       []uint32 `protobuf:"varint,3,rep,packed,name=regions,proto3" json:"regions,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StreamRegionsFact) Reset() {
+	*x = StreamRegionsFact{}
+	mi := &file_meridian_v1_usage_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StreamRegionsFact) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StreamRegionsFact) ProtoMessage() {}
+
+func (x *StreamRegionsFact) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_usage_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StreamRegionsFact.ProtoReflect.Descriptor instead.
+func (*StreamRegionsFact) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_usage_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *StreamRegionsFact) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *StreamRegionsFact) GetTenant() uint32 {
+	if x != nil {
+		return x.Tenant
+	}
+	return 0
+}
+
+func (x *StreamRegionsFact) GetRegions() []uint32 {
+	if x != nil {
+		return x.Regions
+	}
+	return nil
+}
+
 // Records the creation or deletion of a stream.
 type StreamFact struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1186,7 +1282,7 @@ type StreamFact struct {
 
 func (x *StreamFact) Reset() {
 	*x = StreamFact{}
-	mi := &file_meridian_v1_usage_proto_msgTypes[12]
+	mi := &file_meridian_v1_usage_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1198,7 +1294,7 @@ func (x *StreamFact) String() string {
 func (*StreamFact) ProtoMessage() {}
 
 func (x *StreamFact) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_usage_proto_msgTypes[12]
+	mi := &file_meridian_v1_usage_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1211,7 +1307,7 @@ func (x *StreamFact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamFact.ProtoReflect.Descriptor instead.
 func (*StreamFact) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_usage_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_usage_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *StreamFact) GetId() uint64 {
@@ -1320,7 +1416,7 @@ const file_meridian_v1_usage_proto_rawDesc = "" +
 	"\rnodes_missing\x18\x04 \x01(\bR\fnodesMissing\x12%\n" +
 	"\x0eshards_missing\x18\x05 \x01(\bR\rshardsMissing\">\n" +
 	"\fBillingFacts\x12.\n" +
-	"\x05facts\x18\x01 \x03(\v2\x18.meridian.v1.BillingFactR\x05facts\"\xee\x03\n" +
+	"\x05facts\x18\x01 \x03(\v2\x18.meridian.v1.BillingFactR\x05facts\"\xe0\x04\n" +
 	"\vBillingFact\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x13\n" +
 	"\x05at_ms\x18\x02 \x01(\x04R\x04atMs\x123\n" +
@@ -1332,7 +1428,9 @@ const file_meridian_v1_usage_proto_rawDesc = "" +
 	"\x14organisation_deleted\x18\b \x01(\x04H\x00R\x13organisationDeleted\x124\n" +
 	"\trate_card\x18\t \x01(\v2\x15.meridian.v1.RateCardH\x00R\brateCard\x120\n" +
 	"\ainvoice\x18\n" +
-	" \x01(\v2\x14.meridian.v1.InvoiceH\x00R\ainvoiceB\x06\n" +
+	" \x01(\v2\x14.meridian.v1.InvoiceH\x00R\ainvoice\x12'\n" +
+	"\x0eregion_removed\x187 \x01(\rH\x00R\rregionRemoved\x12G\n" +
+	"\x0estream_regions\x188 \x01(\v2\x1e.meridian.v1.StreamRegionsFactH\x00R\rstreamRegionsB\x06\n" +
 	"\x04fact\"0\n" +
 	"\n" +
 	"RegionFact\x12\x0e\n" +
@@ -1342,7 +1440,11 @@ const file_meridian_v1_usage_proto_rawDesc = "" +
 	"TenantFact\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
-	"\adeleted\x18\x03 \x01(\bR\adeleted\"b\n" +
+	"\adeleted\x18\x03 \x01(\bR\adeleted\"U\n" +
+	"\x11StreamRegionsFact\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
+	"\x06tenant\x18\x02 \x01(\rR\x06tenant\x12\x18\n" +
+	"\aregions\x18\x03 \x03(\rR\aregions\"b\n" +
 	"\n" +
 	"StreamFact\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12\x16\n" +
@@ -1363,26 +1465,27 @@ func file_meridian_v1_usage_proto_rawDescGZIP() []byte {
 	return file_meridian_v1_usage_proto_rawDescData
 }
 
-var file_meridian_v1_usage_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_meridian_v1_usage_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_meridian_v1_usage_proto_goTypes = []any{
-	(*UsageFrame)(nil),    // 0: meridian.v1.UsageFrame
-	(*NodeCounts)(nil),    // 1: meridian.v1.NodeCounts
-	(*CountedRow)(nil),    // 2: meridian.v1.CountedRow
-	(*ShardReadings)(nil), // 3: meridian.v1.ShardReadings
-	(*LaneReading)(nil),   // 4: meridian.v1.LaneReading
-	(*StreamLives)(nil),   // 5: meridian.v1.StreamLives
-	(*StreamLife)(nil),    // 6: meridian.v1.StreamLife
-	(*WindowSeal)(nil),    // 7: meridian.v1.WindowSeal
-	(*BillingFacts)(nil),  // 8: meridian.v1.BillingFacts
-	(*BillingFact)(nil),   // 9: meridian.v1.BillingFact
-	(*RegionFact)(nil),    // 10: meridian.v1.RegionFact
-	(*TenantFact)(nil),    // 11: meridian.v1.TenantFact
-	(*StreamFact)(nil),    // 12: meridian.v1.StreamFact
-	(*Origin)(nil),        // 13: meridian.v1.Origin
-	(*Metering)(nil),      // 14: meridian.v1.Metering
-	(*Organisation)(nil),  // 15: meridian.v1.Organisation
-	(*RateCard)(nil),      // 16: meridian.v1.RateCard
-	(*Invoice)(nil),       // 17: meridian.v1.Invoice
+	(*UsageFrame)(nil),        // 0: meridian.v1.UsageFrame
+	(*NodeCounts)(nil),        // 1: meridian.v1.NodeCounts
+	(*CountedRow)(nil),        // 2: meridian.v1.CountedRow
+	(*ShardReadings)(nil),     // 3: meridian.v1.ShardReadings
+	(*LaneReading)(nil),       // 4: meridian.v1.LaneReading
+	(*StreamLives)(nil),       // 5: meridian.v1.StreamLives
+	(*StreamLife)(nil),        // 6: meridian.v1.StreamLife
+	(*WindowSeal)(nil),        // 7: meridian.v1.WindowSeal
+	(*BillingFacts)(nil),      // 8: meridian.v1.BillingFacts
+	(*BillingFact)(nil),       // 9: meridian.v1.BillingFact
+	(*RegionFact)(nil),        // 10: meridian.v1.RegionFact
+	(*TenantFact)(nil),        // 11: meridian.v1.TenantFact
+	(*StreamRegionsFact)(nil), // 12: meridian.v1.StreamRegionsFact
+	(*StreamFact)(nil),        // 13: meridian.v1.StreamFact
+	(*Origin)(nil),            // 14: meridian.v1.Origin
+	(*Metering)(nil),          // 15: meridian.v1.Metering
+	(*Organisation)(nil),      // 16: meridian.v1.Organisation
+	(*RateCard)(nil),          // 17: meridian.v1.RateCard
+	(*Invoice)(nil),           // 18: meridian.v1.Invoice
 }
 var file_meridian_v1_usage_proto_depIdxs = []int32{
 	1,  // 0: meridian.v1.UsageFrame.counts:type_name -> meridian.v1.NodeCounts
@@ -1391,22 +1494,23 @@ var file_meridian_v1_usage_proto_depIdxs = []int32{
 	7,  // 3: meridian.v1.UsageFrame.seal:type_name -> meridian.v1.WindowSeal
 	8,  // 4: meridian.v1.UsageFrame.facts:type_name -> meridian.v1.BillingFacts
 	2,  // 5: meridian.v1.NodeCounts.rows:type_name -> meridian.v1.CountedRow
-	13, // 6: meridian.v1.ShardReadings.origin:type_name -> meridian.v1.Origin
+	14, // 6: meridian.v1.ShardReadings.origin:type_name -> meridian.v1.Origin
 	4,  // 7: meridian.v1.ShardReadings.lanes:type_name -> meridian.v1.LaneReading
 	6,  // 8: meridian.v1.StreamLives.lives:type_name -> meridian.v1.StreamLife
 	9,  // 9: meridian.v1.BillingFacts.facts:type_name -> meridian.v1.BillingFact
-	14, // 10: meridian.v1.BillingFact.metering:type_name -> meridian.v1.Metering
+	15, // 10: meridian.v1.BillingFact.metering:type_name -> meridian.v1.Metering
 	10, // 11: meridian.v1.BillingFact.region:type_name -> meridian.v1.RegionFact
 	11, // 12: meridian.v1.BillingFact.tenant:type_name -> meridian.v1.TenantFact
-	12, // 13: meridian.v1.BillingFact.stream:type_name -> meridian.v1.StreamFact
-	15, // 14: meridian.v1.BillingFact.organisation:type_name -> meridian.v1.Organisation
-	16, // 15: meridian.v1.BillingFact.rate_card:type_name -> meridian.v1.RateCard
-	17, // 16: meridian.v1.BillingFact.invoice:type_name -> meridian.v1.Invoice
-	17, // [17:17] is the sub-list for method output_type
-	17, // [17:17] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	13, // 13: meridian.v1.BillingFact.stream:type_name -> meridian.v1.StreamFact
+	16, // 14: meridian.v1.BillingFact.organisation:type_name -> meridian.v1.Organisation
+	17, // 15: meridian.v1.BillingFact.rate_card:type_name -> meridian.v1.RateCard
+	18, // 16: meridian.v1.BillingFact.invoice:type_name -> meridian.v1.Invoice
+	12, // 17: meridian.v1.BillingFact.stream_regions:type_name -> meridian.v1.StreamRegionsFact
+	18, // [18:18] is the sub-list for method output_type
+	18, // [18:18] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_usage_proto_init() }
@@ -1433,6 +1537,8 @@ func file_meridian_v1_usage_proto_init() {
 		(*BillingFact_OrganisationDeleted)(nil),
 		(*BillingFact_RateCard)(nil),
 		(*BillingFact_Invoice)(nil),
+		(*BillingFact_RegionRemoved)(nil),
+		(*BillingFact_StreamRegions)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -1440,7 +1546,7 @@ func file_meridian_v1_usage_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_usage_proto_rawDesc), len(file_meridian_v1_usage_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   13,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

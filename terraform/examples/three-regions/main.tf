@@ -1,5 +1,6 @@
 # A cluster of three regions with three nodes each, configured by terraform.tfvars. This example creates no machines.
 # Pass each machine its entry of the output `user_data`, with your cloud's provider or manually. See docs/operate/regions.md.
+# Once the cluster runs, the configuration in `topology` manages its added regions, its links and its data residency.
 terraform {
   required_version = ">= 1.11"
 }
@@ -21,9 +22,10 @@ variable "certificates" {
 }
 
 variable "regions" {
-  description = "Regions by name, each with its numeric ID and its nodes."
+  description = "Regions by name, each with its nodes. A region that bootstraps the cluster has a numeric `id`. A region that you add later sets `joins_as` instead."
   type = map(object({
-    id = number
+    id       = optional(number)
+    joins_as = optional(string)
     nodes = map(object({
       id      = number
       address = string
@@ -33,11 +35,19 @@ variable "regions" {
   }))
 }
 
+variable "operator_key" {
+  description = "API key with the operator role, with which the nodes of an added region join the cluster."
+  type        = string
+  default     = null
+  sensitive   = true
+}
+
 locals {
+  founding = { for name, region in var.regions : name => region if region.joins_as == null }
   cluster = {
     uuid    = var.uuid
-    regions = { for name, region in var.regions : name => { id = region.id } }
-    founders = merge([for name, region in var.regions : {
+    regions = { for name, region in local.founding : name => { id = region.id } }
+    founders = merge([for name, region in local.founding : {
       for node, its in region.nodes : node => { id = its.id, region = name, address = its.address }
     }]...)
   }
@@ -47,10 +57,13 @@ module "region" {
   source   = "../../modules/region"
   for_each = var.regions
 
-  cluster = local.cluster
-  region  = each.key
-  nodes   = { for name, node in each.value.nodes : name => { zone = node.zone, disk = node.disk } }
-  package = var.package
+  cluster  = local.cluster
+  region   = each.key
+  joins_as = each.value.joins_as
+  # A founder's ID and address come from `cluster`.
+  nodes        = { for name, node in each.value.nodes : name => merge(node, each.value.joins_as == null ? { id = null, address = null } : {}) }
+  package      = var.package
+  operator_key = var.operator_key
   certificates = var.certificates == null ? {} : { for name, node in each.value.nodes : name => {
     for file in fileset("${var.certificates}/node-${node.id}", "*") : file => file("${var.certificates}/node-${node.id}/${file}")
   } }

@@ -26,4 +26,13 @@ regions = {
       ap-3 = { id = 9, address = "10.3.0.3", zone = "ap-c", disk = "/dev/disk/by-id/virtio-ap-3" }
     }
   }
+  # To add a region to the running cluster, uncomment this entry and the one in topology/terraform.tfvars.
+  # uk = {
+  #   joins_as = "region"
+  #   nodes = {
+  #     uk-1 = { id = 10, address = "10.4.0.1", zone = "uk-a", disk = "/dev/disk/by-id/virtio-uk-1" }
+  #     uk-2 = { id = 11, address = "10.4.0.2", zone = "uk-b", disk = "/dev/disk/by-id/virtio-uk-2" }
+  #     uk-3 = { id = 12, address = "10.4.0.3", zone = "uk-c", disk = "/dev/disk/by-id/virtio-uk-3" }
+  #   }
+  # }
 }

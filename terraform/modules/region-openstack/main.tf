@@ -21,6 +21,7 @@ module "region" {
   nodes = { for name, node in var.nodes : name => merge(node, {
     disk = format(var.disk_device, openstack_blockstorage_volume_v3.node[name].id)
   }) }
+  joins_as             = var.joins_as
   gone                 = var.gone
   allow_founding       = var.allow_founding
   shared_zones         = var.shared_zones

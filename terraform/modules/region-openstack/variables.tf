@@ -19,6 +19,12 @@ variable "region" {
   type        = string
 }
 
+variable "joins_as" {
+  description = "Set this for a region that you add to a running cluster, and that is therefore not in cluster.regions: \"region\", or \"witness\" for a single node that only votes. Also add the region to the cluster, with the resource meridian_region or with `meridian region add`."
+  type        = string
+  default     = null
+}
+
 variable "nodes" {
   description = "Nodes of the region, by name. `zone` is the server's availability zone. Set `volume_zone` if Cinder uses different zones. Set `fixed_ip` to the node's address in the subnet if other nodes connect to a host name or a floating IP. Nodes that are added later also set `id`, `address` and optionally `replaces`, as in modules/region."
   type = map(object({

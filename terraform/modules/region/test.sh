@@ -60,6 +60,7 @@ expect_rejected 'us-4 has the id 2, which another node already uses' 's/us-3 = {
 expect_rejected "A replaced node is still listed in \`nodes\`" 's/us-3 = { zone = "c".*/&\nus-4 = { id = 4, address = "10.0.0.4", replaces = 3, zone = "d", disk = "\/dev\/x" }/'
 expect_rejected 'us-3 is in region su, which is not in cluster.regions (us)' 's/id = 3, region = "us"/id = 3, region = "su"/'
 expect_rejected 'Region eu is not in cluster.regions (us)' 's/region  = "us"/region = "eu"/'
+expect_rejected 'Region us sets joins_as, but is also in cluster.regions' 's/region  = "us"/&\n  joins_as = "region"/'
 expect_rejected 'without a port or scheme; the ports are always 7401, 7501 and 7601. Invalid addresses: 10.0.0.2:7401' 's/address = "10.0.0.2"/address = "10.0.0.2:7401"/'
 expect_rejected 'No certificates for us-3' 's/for id in \[1, 2, 3\]/for id in [1, 2]/'
 echo 'a region as code: what cannot work is refused'
@@ -78,9 +79,11 @@ meridian config check "$founded/node.toml" >/dev/null
 three=$work/three-regions
 cp -r ../../examples/three-regions "$three"
 sed -i "s,\.\./\.\./modules/region,$PWD," "$three/main.tf"
+# Uncomment the region that is added later.
+sed -i '/^  # uk = {/,/^  # }/s/^  # /  /' "$three/terraform.tfvars"
 terraform -chdir="$three" init -no-color >/dev/null
 terraform -chdir="$three" apply -no-color -auto-approve >/dev/null
-for node in us-1 eu-2 ap-3; do
+for node in us-1 eu-2 ap-3 uk-1; do
     terraform -chdir="$three" output -json configurations |
         python3 -c 'import json, sys; print(json.load(sys.stdin)[sys.argv[1]])' "$node" | sed "s,/var/lib/meridian,$three/$node," >"$three/$node.toml"
     meridian config check "$three/$node.toml" >/dev/null

@@ -37,7 +37,7 @@ variable "cluster" {
   }
   validation {
     condition     = length(setsubtract(keys(var.cluster.regions), values(var.cluster.founders)[*].region)) == 0
-    error_message = "These regions have no founder: ${join(", ", setsubtract(keys(var.cluster.regions), values(var.cluster.founders)[*].region))}. Regions cannot be added later, so each region needs nodes when the cluster is bootstrapped."
+    error_message = "These regions have no founder: ${join(", ", setsubtract(keys(var.cluster.regions), values(var.cluster.founders)[*].region))}. Each region in cluster.regions needs nodes when the cluster is bootstrapped. For a region that you add later, use joins_as."
   }
   validation {
     condition = length(distinct(values(var.cluster.founders)[*].id)) == length(var.cluster.founders)
@@ -58,8 +58,23 @@ variable "region" {
   type        = string
 
   validation {
-    condition     = contains(keys(var.cluster.regions), var.region)
-    error_message = "Region ${var.region} is not in cluster.regions (${join(", ", keys(var.cluster.regions))})."
+    condition     = contains(keys(var.cluster.regions), var.region) || var.joins_as != null
+    error_message = "Region ${var.region} is not in cluster.regions (${join(", ", keys(var.cluster.regions))}). To add it to a running cluster, set joins_as = \"region\" and leave `cluster` unchanged."
+  }
+  validation {
+    condition     = !contains(keys(var.cluster.regions), var.region) || var.joins_as == null
+    error_message = "Region ${var.region} sets joins_as, but is also in cluster.regions. `cluster` never changes after the bootstrap, so do not add the region there."
+  }
+}
+
+variable "joins_as" {
+  description = "Set this for a region that you add to a running cluster, and that is therefore not in cluster.regions: \"region\", or \"witness\" for a single node that only votes. Also add the region to the cluster, with the resource meridian_region or with `meridian region add`."
+  type        = string
+  default     = null
+
+  validation {
+    condition     = contains(["region", "witness"], coalesce(var.joins_as, "region"))
+    error_message = "joins_as must be \"region\" or \"witness\"."
   }
 }
 
@@ -75,7 +90,11 @@ variable "nodes" {
   }))
 
   validation {
-    condition     = length(var.nodes) >= 3
+    condition     = length(var.nodes) == 1 || var.joins_as != "witness"
+    error_message = "The witness ${var.region} has ${length(var.nodes)} nodes, but a witness has exactly one."
+  }
+  validation {
+    condition     = length(var.nodes) >= 3 || var.joins_as == "witness"
     error_message = "Region ${var.region} has ${length(var.nodes)} nodes, but needs at least three to tolerate the failure of one node."
   }
   validation {

@@ -46,7 +46,8 @@ locals {
 }
 
 resource "meridian_tenant" "team" {
-  name = var.name
+  name    = var.name
+  regions = try(var.team.regions, null)
   # Dead-letter streams are destroyed only after all of the team's own streams, each of which has deletion protection.
   destroy_dead_letters = true
 
@@ -106,6 +107,8 @@ resource "meridian_stream" "team" {
   retention_bytes     = each.value.retention_bytes
   region_retention    = each.value.region_retention
   min_regions         = each.value.min_regions
+  regions             = each.value.regions
+  priority            = each.value.priority
 }
 
 resource "meridian_service_account" "team" {

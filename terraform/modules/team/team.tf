@@ -2,7 +2,7 @@
 
 locals {
   settings = {
-    streams  = ["partitions", "labels", "deletion_protection", "retention_ms", "retention_bytes", "region_retention", "min_regions", "publishers", "readers", "groups"]
+    streams  = ["partitions", "labels", "deletion_protection", "retention_ms", "retention_bytes", "region_retention", "min_regions", "regions", "priority", "publishers", "readers", "groups"]
     services = ["description", "api_key", "expires_in", "renew_before"]
   }
   limits = ["ingress_bytes_per_second", "egress_bytes_per_second", "requests_per_second", "connections", "streams", "partitions", "stored_bytes", "mirrored_bytes"]
@@ -38,6 +38,8 @@ locals {
       retention_bytes     = try(stream.retention_bytes, null)
       region_retention    = try(stream.region_retention, null)
       min_regions         = try(stream.min_regions, null)
+      regions             = try(stream.regions, null)
+      priority            = try(stream.priority, null)
       publishers          = try(toset(coalesce(stream.publishers)), toset([]))
       readers             = try(toset(coalesce(stream.readers)), toset([]))
       groups              = try({ for group, members in stream.groups : group => toset(members) if members != null }, {})

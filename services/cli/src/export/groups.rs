@@ -23,6 +23,8 @@ pub(super) async fn add_groups(
     let summaries = match admin.list_groups(None).await {
         // Older nodes do not support groups.
         Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => return Ok(true),
+        // The tenant is restricted to other regions, which have its groups.
+        Err(error) if error.allowed_regions().is_some() => return Ok(false),
         summaries => summaries?,
     };
     let (selected_groups, skipped_groups): (Vec<_>, Vec<_>) =

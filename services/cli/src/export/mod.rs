@@ -7,7 +7,8 @@ mod hcl;
 use std::time::Duration;
 
 use meridian_connect::target::ClusterTarget;
-use meridian_sdk::v1::RegionRetention;
+use meridian_sdk::residency::active_regions;
+use meridian_sdk::v1::{RegionRetention, StreamPriority};
 use meridian_sdk::{Admin, SdkError};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, output, suggest};
@@ -23,7 +24,7 @@ use self::hcl::{HclDocument, HclValue, ResourceBlock};
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Export Terraform configuration (HCL), with a resource and an import block for each tenant, stream, consumer
-    /// group, work queue, service account, grant, rate card, organisation, budget and quota.
+    /// group, work queue, service account, grant, rate card, organisation, budget, quota and configured link.
     #[arg(long, required = true)]
     hcl: bool,
     /// Export only this tenant, with its streams, grants and quota.
@@ -57,12 +58,10 @@ pub async fn run(args: Args) -> Outcome {
         |name: &str| name != TenantName::default().as_str() && name != TenantName::system().as_str();
     for tenant in tenants.iter().filter(|tenant| is_user_created(&tenant.name)) {
         let name = tenant.name.as_str();
-        document.add(
-            "meridian_tenant",
-            name,
-            name,
-            ResourceBlock::new().with_attribute("name", HclValue::text(name)),
-        );
+        let block = ResourceBlock::new()
+            .with_attribute("name", HclValue::text(name))
+            .with_optional("regions", region_list(active_regions(&tenant.regions)));
+        document.add("meridian_tenant", name, name, block);
     }
     let is_single_region = admin.topology().await?.regions.len() == 1;
     let mut all_groups_exported = true;
@@ -84,6 +83,7 @@ pub async fn run(args: Args) -> Outcome {
         );
     }
     if args.tenant.is_none() {
+        add_links(&mut document, &admin).await?;
         let home_tenants = match admin.list_home_tenants().await {
             // Older nodes do not support home tenants.
             Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),
@@ -153,6 +153,31 @@ fn to_terraform_limit(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(-1)
 }
 
+/// Returns the value of a `regions` attribute, which must not be empty.
+fn region_list(names: Vec<String>) -> Option<HclValue> {
+    (!names.is_empty()).then(|| HclValue::List(names.into_iter().map(HclValue::Text).collect()))
+}
+
+/// Adds the links that have a limit or compression. Pauses are temporary, so they are not exported.
+async fn add_links(document: &mut HclDocument, admin: &Admin) -> Result<(), Failure> {
+    let links = match admin.list_links().await {
+        // Older nodes do not support link settings.
+        Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Vec::new(),
+        links => links?,
+    };
+    for link in links.iter().filter(|link| link.max_bytes_per_second.is_some() || link.compression) {
+        let (from, to) = (&link.origin, &link.region);
+        let limit = link.max_bytes_per_second.map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
+        let block = ResourceBlock::new()
+            .with_attribute("from", HclValue::text(from))
+            .with_attribute("to", HclValue::text(to))
+            .with_optional("max_bytes_per_second", limit.map(HclValue::Number))
+            .with_optional("compression", link.compression.then_some(HclValue::Bool(true)));
+        document.add("meridian_link", &format!("{from}_to_{to}"), &format!("{from}/{to}"), block);
+    }
+    Ok(())
+}
+
 fn retention_limits(retention: &RegionRetention) -> Vec<(&'static str, i64)> {
     let bounds = [("retention_ms", retention.retention_ms), ("retention_bytes", retention.retention_bytes)];
     bounds.into_iter().filter_map(|(name, value)| Some((name, to_terraform_limit(value?)))).collect()
@@ -173,6 +198,11 @@ async fn add_streams(document: &mut HclDocument, tenant: &TenantName, admin: &Ad
     for stream in admin.list_streams().await? {
         let name = stream.name.unwrap_or_default().stream;
         let settings = stream.settings.unwrap_or_default();
+        let priority = match settings.priority() {
+            StreamPriority::Low => Some("low"),
+            StreamPriority::High => Some("high"),
+            StreamPriority::Normal | StreamPriority::Unspecified => None,
+        };
         let mut labels = settings.labels;
         // `terraform import` sets `labels` if the stream has any label. Write the attribute in that case, even if no
         // label remains after the settings are extracted.
@@ -203,6 +233,8 @@ async fn add_streams(document: &mut HclDocument, tenant: &TenantName, admin: &Ad
                 "min_regions",
                 (settings.min_regions > 0).then_some(HclValue::Number(settings.min_regions.into())),
             )
+            .with_optional("regions", settings.regions.and_then(|regions| region_list(regions.names)))
+            .with_optional("priority", priority.map(HclValue::text))
             .with_optional(
                 "max_message_bytes",
                 max_bytes.map(|bytes| HclValue::Number(to_terraform_limit(bytes.0))),

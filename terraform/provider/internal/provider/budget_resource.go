@@ -25,7 +25,7 @@ import (
 // amountPattern matches a positive decimal number.
 var amountPattern = regexp.MustCompile(`^\s*\+?(0*[1-9][0-9]*\.?[0-9]*|0*\.0*[1-9][0-9]*)([eE][+-]?[0-9]{1,2})?\s*$`)
 
-type budgetResource = billingResource[budgetModel, v1.Budget, *budgetModel]
+type budgetResource = rowResource[budgetModel, v1.Budget, *budgetModel]
 
 type budgetModel struct {
 	Organisation types.String      `tfsdk:"organisation"`
@@ -35,8 +35,8 @@ type budgetModel struct {
 	Thresholds   []uint32          `tfsdk:"thresholds"`
 }
 
-func (*budgetModel) kind() billingKind {
-	return billingKind{name: "budget", identity: []string{"organisation", "name"}, importedAs: "by the ID `ORGANISATION/NAME`",
+func (*budgetModel) kind() rowKind {
+	return rowKind{name: "budget", identity: []string{"organisation", "name"}, importedAs: "by the ID `ORGANISATION/NAME`",
 		errorPaths: errorPaths{meridian.ReasonBillingNotFound: path.Root("organisation")}}
 }
 

@@ -26,6 +26,8 @@ type clusterClient struct {
 	queues  v1.QueueServiceClient
 	events  v1.EventServiceClient
 	billing v1.BillingServiceClient
+	regions v1.TopologyServiceClient
+	links   v1.LinkServiceClient
 	timeout time.Duration
 	// tenant returns the default tenant, for resources that set none.
 	tenant func(context.Context) (string, error)
@@ -44,6 +46,9 @@ type clusterClient struct {
 	budgets       *listCache[*v1.Budget]
 	rateCards     *listCache[*v1.RateCard]
 
+	liveRegions  *listCache[*v1.Region]
+	linkSettings *listCache[*v1.LinkSettings]
+
 	mu              sync.Mutex
 	streamsByTenant map[string]*listCache[*v1.Stream]
 	// cachedTopology is the first GetTopology response of this run.
@@ -55,7 +60,8 @@ func newClusterClient(conn grpc.ClientConnInterface, timeout time.Duration, tena
 	c := &clusterClient{
 		streams: v1.NewStreamServiceClient(conn), access: v1.NewAccessServiceClient(conn), cluster: v1.NewClusterServiceClient(conn),
 		groups: v1.NewGroupServiceClient(conn), queues: v1.NewQueueServiceClient(conn), events: v1.NewEventServiceClient(conn),
-		billing: v1.NewBillingServiceClient(conn), timeout: timeout, tenant: tenant, streamsByTenant: map[string]*listCache[*v1.Stream]{},
+		billing: v1.NewBillingServiceClient(conn), regions: v1.NewTopologyServiceClient(conn), links: v1.NewLinkServiceClient(conn),
+		timeout: timeout, tenant: tenant, streamsByTenant: map[string]*listCache[*v1.Stream]{},
 	}
 	c.tenants = newListCache((*v1.Tenant).GetName, func(ctx context.Context, token string) ([]*v1.Tenant, string, error) {
 		page, err := c.access.ListTenants(ctx, &v1.ListTenantsRequest{PageToken: token})
@@ -89,6 +95,11 @@ func newClusterClient(conn grpc.ClientConnInterface, timeout time.Duration, tena
 	c.rateCards = newListCache((*v1.RateCard).GetName, func(ctx context.Context, token string) ([]*v1.RateCard, string, error) {
 		page, err := c.billing.ListRateCards(ctx, &v1.ListRateCardsRequest{PageToken: token})
 		return page.GetRateCards(), page.GetNextPageToken(), err
+	})
+	c.liveRegions = newListCache((*v1.Region).GetName, c.listLiveRegions)
+	c.linkSettings = newListCache(linkKey, func(ctx context.Context, _ string) ([]*v1.LinkSettings, string, error) {
+		response, err := c.links.ListLinks(ctx, &v1.ListLinksRequest{})
+		return response.GetLinks(), "", err
 	})
 	return c
 }

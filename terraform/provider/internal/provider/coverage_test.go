@@ -45,6 +45,8 @@ var exclusions = map[string]string{
 	"ClusterService.SetReplication":   "It applies to the connected region, and depends on that region's nodes: `meridian region replication`.",
 	"ClusterService.RestoreRegion":    "An operator must accept the data loss: `meridian region restore`.",
 
+	"TopologyService.SetShardCount": "It cannot be undone, and applies only to streams created afterwards: `meridian shard grow`.",
+
 	"QueueService.PutShareGroupSettings":  "Kafka's admin clients call it. The queue resource has the same settings.",
 	"QueueService.ListShareGroupSettings": "Kafka's admin clients and backups call it.",
 
@@ -64,9 +66,6 @@ var exclusions = map[string]string{
 	"Organisation.created_at_ms":       "The catalog assigns it.",
 	"Organisation.opening_balance":     "Only a restore from a backup sets it.",
 	"RateCard.changed_at_ms":           "The catalog assigns it.",
-
-	"StreamSettings.regions":  "Not covered yet: `meridian stream create --regions`.",
-	"StreamSettings.priority": "Not covered yet: `meridian stream create --priority`.",
 }
 
 // Every new API method or setting needs a resource, or an entry in exclusions.
@@ -83,7 +82,8 @@ func TestProviderCoversTheAPI(t *testing.T) {
 		}
 	}
 	for _, file := range []protoreflect.FileDescriptor{v1.File_meridian_v1_streams_proto, v1.File_meridian_v1_access_proto, v1.File_meridian_v1_cluster_proto,
-		v1.File_meridian_v1_groups_proto, v1.File_meridian_v1_queues_proto, v1.File_meridian_v1_billing_proto} {
+		v1.File_meridian_v1_groups_proto, v1.File_meridian_v1_queues_proto, v1.File_meridian_v1_billing_proto,
+		v1.File_meridian_v1_topology_proto, v1.File_meridian_v1_links_proto} {
 		for i := range file.Services().Len() {
 			service := file.Services().Get(i)
 			for j := range service.Methods().Len() {

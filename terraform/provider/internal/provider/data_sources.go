@@ -95,7 +95,7 @@ func (d *regionsData) Metadata(_ context.Context, req datasource.MetadataRequest
 }
 
 func (d *regionsData) Schema(_ context.Context, _ datasource.SchemaRequest, resp *datasource.SchemaResponse) {
-	resp.Schema = schema.Schema{MarkdownDescription: "Lists the cluster's regions and their client endpoints.", Attributes: map[string]schema.Attribute{
+	resp.Schema = schema.Schema{MarkdownDescription: "Lists the cluster's regions and their client endpoints. Omits witnesses and removed regions.", Attributes: map[string]schema.Attribute{
 		"names": schema.ListAttribute{Computed: true, ElementType: types.StringType, MarkdownDescription: "Names of the regions, sorted by region ID."},
 		"endpoints": schema.MapAttribute{Computed: true, ElementType: types.ListType{ElemType: types.StringType},
 			MarkdownDescription: "Client endpoints by region name, one for each node."},
@@ -110,6 +110,9 @@ func (d *regionsData) Read(ctx context.Context, _ datasource.ReadRequest, resp *
 	}
 	model := regionsModel{Names: []string{}, Endpoints: map[string][]string{}}
 	for _, region := range slices.SortedFunc(slices.Values(topology.GetRegions()), func(a, b *v1.Region) int { return int(a.GetId()) - int(b.GetId()) }) {
+		if region.GetState() == v1.RegionState_REGION_STATE_REMOVED {
+			continue
+		}
 		model.Names = append(model.Names, region.GetName())
 		model.Endpoints[region.GetName()] = []string{}
 	}

@@ -22,7 +22,8 @@ func TestExportImportsWithoutChanges(t *testing.T) {
 		return string(output)
 	}
 	meridian("tenant", "create", "taken-over")
-	meridian("stream", "create", "2024.orders", "--tenant", "taken-over", "--label", `team=a "${b}"`, "--cleanup-policy", "compact")
+	meridian("stream", "create", "2024.orders", "--tenant", "taken-over", "--label", `team=a "${b}"`, "--cleanup-policy", "compact",
+		"--regions", "us,eu", "--priority", "low")
 	meridian("stream", "create", "2024_orders", "--tenant", "taken-over", "--partitions", "7",
 		"--retention", "7d", "--region-retention", "eu=1d", "--region-retention", "ap=forever", "--min-regions", "2", "--max-message-bytes", "2MiB")
 	meridian("group", "create", "2024_orders", "billing", "--scope", "global", "--tenant", "taken-over", "--region", "us")
@@ -59,9 +60,12 @@ func TestExportImportsWithoutChanges(t *testing.T) {
 	meridian("organisation", "create", "taken-over-bare")
 	meridian("budget", "set", "taken-over", "all", "--amount", "100.00")
 	meridian("budget", "set", "taken-over", "web", "--amount", "5", "--label", "team=web", "--thresholds", "80,100")
+	meridian("tenant", "create", "taken-over-eu", "--regions", "eu")
+	meridian("link", "set", "ap", "eu", "--compression", "on")
 	meridian("quota", "set", "--principal", "service:taken-over", "--requests", "5")
 	output := run(t, terraformCommand(t, c, exported(), "plan", "-no-color"))
 	for _, expected := range []string{"meridian_rate_card.taken-over will be imported", "meridian_organisation.taken-over will be imported",
+		"meridian_link.ap_to_eu will be imported", "meridian_tenant.taken-over-eu will be imported",
 		"meridian_budget.taken-over_web will be imported", "meridian_quota.service_taken-over will be imported", " 0 to add, 0 to change, 0 to destroy"} {
 		if !strings.Contains(output, expected) {
 			t.Errorf("the plan does not say %q: %s", expected, output)

@@ -82,7 +82,7 @@ func (l *streamList) List(ctx context.Context, req list.ListRequest, stream *lis
 		return
 	}
 	streamResults(ctx, req, stream, l.streamsOf(tenant), func(row *v1.Stream) (listItem, diag.Diagnostics) {
-		model := streamModel{Labels: types.MapNull(types.StringType)}
+		model := streamModel{Labels: types.MapNull(types.StringType), Regions: types.SetNull(types.StringType)}
 		diags := model.setFrom(ctx, row)
 		return listItem{identity: model.identity(), model: &model}, diags
 	})
@@ -94,7 +94,7 @@ func (l *tenantList) ListResourceConfigSchema(_ context.Context, _ list.ListReso
 
 func (l *tenantList) List(ctx context.Context, req list.ListRequest, stream *list.ListResultsStream) {
 	streamResults(ctx, req, stream, l.tenants, func(row *v1.Tenant) (listItem, diag.Diagnostics) {
-		model := tenantModel{Name: types.StringValue(row.GetName())}
+		model := tenantModel{Name: types.StringValue(row.GetName()), Regions: tenantRegions(row)}
 		return listItem{identity: tenantIdentity{model.Name}, model: &model}, nil
 	})
 }

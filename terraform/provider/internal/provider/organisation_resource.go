@@ -26,7 +26,7 @@ import (
 // tenantHandoverTimeout is how long to wait for another organisation to release a tenant, which the same apply may be doing.
 const tenantHandoverTimeout = 15 * time.Second
 
-type organisationResource = billingResource[organisationModel, v1.Organisation, *organisationModel]
+type organisationResource = rowResource[organisationModel, v1.Organisation, *organisationModel]
 
 type organisationModel struct {
 	Name         types.String                       `tfsdk:"name"`
@@ -42,8 +42,8 @@ type organisationTenantModel struct {
 	Labels map[string]string `tfsdk:"labels"`
 }
 
-func (*organisationModel) kind() billingKind {
-	return billingKind{name: "organisation", identity: []string{"name"}, importedAs: "by name", errorPaths: errorPaths{
+func (*organisationModel) kind() rowKind {
+	return rowKind{name: "organisation", identity: []string{"name"}, importedAs: "by name", errorPaths: errorPaths{
 		meridian.ReasonTenantNotFound: path.Root("tenants"), meridian.ReasonBillingNotFound: path.Root("rate_card"), meridian.ReasonMonthSealed: path.Root("rate_card"),
 	}}
 }

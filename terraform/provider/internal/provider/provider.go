@@ -178,6 +178,8 @@ func (p *meridianProvider) Resources(context.Context) []func() resource.Resource
 		func() resource.Resource { return &quotaResource{} },
 		func() resource.Resource { return &budgetResource{} },
 		func() resource.Resource { return &rateCardResource{} },
+		func() resource.Resource { return &regionResource{} },
+		func() resource.Resource { return &linkResource{} },
 	}
 }
 

@@ -23,7 +23,7 @@ import (
 // tenantPrefix is the prefix of the subject of a tenant's quota.
 const tenantPrefix = "tenant:"
 
-type quotaResource = billingResource[quotaModel, v1.Quota, *quotaModel]
+type quotaResource = rowResource[quotaModel, v1.Quota, *quotaModel]
 
 type quotaModel struct {
 	Tenant      types.String `tfsdk:"tenant"`
@@ -46,8 +46,8 @@ func (m *quotaModel) limits(row *v1.Quota) map[*types.Int64]**uint64 {
 	}
 }
 
-func (*quotaModel) kind() billingKind {
-	return billingKind{name: "quota", identity: []string{"subject"}, importedAs: "by the ID `tenant:NAME` or by principal", errorPaths: errorPaths{meridian.ReasonTenantNotFound: path.Root("tenant")}}
+func (*quotaModel) kind() rowKind {
+	return rowKind{name: "quota", identity: []string{"subject"}, importedAs: "by the ID `tenant:NAME` or by principal", errorPaths: errorPaths{meridian.ReasonTenantNotFound: path.Root("tenant")}}
 }
 
 func (*quotaModel) schema() schema.Schema {

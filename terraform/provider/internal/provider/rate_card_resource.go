@@ -19,7 +19,7 @@ import (
 )
 
 type rateCardResource struct {
-	billingResource[rateCardModel, v1.RateCard, *rateCardModel]
+	rowResource[rateCardModel, v1.RateCard, *rateCardModel]
 }
 
 type rateCardModel struct {
@@ -29,8 +29,8 @@ type rateCardModel struct {
 	Version  types.Int64  `tfsdk:"version"`
 }
 
-func (*rateCardModel) kind() billingKind {
-	return billingKind{name: "rate card", identity: []string{"name"}, importedAs: "by name",
+func (*rateCardModel) kind() rowKind {
+	return rowKind{name: "rate card", identity: []string{"name"}, importedAs: "by name",
 		errorPaths: errorPaths{meridian.ReasonBadRateCard: path.Root("text"), meridian.ReasonMonthSealed: path.Root("text")}}
 }
 

@@ -45,6 +45,8 @@ type streamModel struct {
 	RetentionBytes      types.Int64  `tfsdk:"retention_bytes"`
 	RegionRetention     types.Map    `tfsdk:"region_retention"`
 	MinRegions          types.Int64  `tfsdk:"min_regions"`
+	Regions             types.Set    `tfsdk:"regions"`
+	Priority            types.String `tfsdk:"priority"`
 	MaxMessageBytes     types.Int64  `tfsdk:"max_message_bytes"`
 	CleanupPolicy       types.String `tfsdk:"cleanup_policy"`
 	DeletionProtection  types.Bool   `tfsdk:"deletion_protection"`
@@ -96,6 +98,8 @@ func (r *streamResource) Schema(_ context.Context, _ resource.SchemaRequest, res
 			"retention_bytes":   retentionSize("Maximum bytes retained for each lane (the events that one region writes to one partition)"),
 			"region_retention":  regionRetention(),
 			"min_regions":       minRegions(),
+			"regions":           streamRegions(),
+			"priority":          streamPriority(),
 			"max_message_bytes": maxMessageBytes(),
 			"cleanup_policy":    cleanupPolicy(),
 			"deletion_protection": schema.BoolAttribute{Optional: true, Computed: true, Default: booldefault.StaticBool(true),
@@ -156,6 +160,9 @@ func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 		state.planReplacement(&plan, resp)
 		state.rejectFewerPartitions(&plan, &resp.Diagnostics)
 		state.warnOfLoss(desired, &resp.Diagnostics)
+		if len(resp.RequiresReplace) == 0 {
+			warnOfRegionChange("The stream "+state.title(), state.Regions, plan.Regions, &resp.Diagnostics)
+		}
 		if plan.Partitions.IsNull() && !state.Partitions.IsNull() && len(resp.RequiresReplace) == 0 {
 			resp.Diagnostics.AddAttributeWarning(path.Root("partitions"), "The stream "+state.title()+" keeps its partitions",
 				fmt.Sprintf("Partitions cannot be removed, so the stream still has %d after you remove this attribute.", state.EffectivePartitions.ValueInt64()))
@@ -186,6 +193,8 @@ func (m streamModel) withDefaultsForRemoved(state *streamModel) *streamModel {
 	resetIfRemoved(&m.RetentionBytes, state.RetentionBytes, types.Int64Value(unlimited))
 	resetIfRemoved(&m.RegionRetention, state.RegionRetention, types.MapValueMust(regionRetentionType, nil))
 	resetIfRemoved(&m.MinRegions, state.MinRegions, types.Int64Value(0))
+	resetIfRemoved(&m.Regions, state.Regions, allRegions)
+	resetIfRemoved(&m.Priority, state.Priority, types.StringValue(defaultPriority))
 	resetIfRemoved(&m.Labels, state.Labels, types.MapValueMust(types.StringType, nil))
 	// If `labels` is managed, it decides whether the label of a removed attribute stays.
 	if m.Labels.IsNull() {
@@ -248,6 +257,7 @@ func (m *streamModel) setFrom(ctx context.Context, stream *v1.Stream) diag.Diagn
 	}
 	m.EffectiveProtection = types.BoolValue(settings.GetDeletionProtection())
 	m.setMinRegionsFrom(settings, imported)
+	m.setPlacementFrom(settings, imported)
 	diags.Append(m.setRetentionFrom(ctx, settings, imported)...)
 	return diags
 }
@@ -262,6 +272,7 @@ func (m *streamModel) applyTo(ctx context.Context, settings *v1.StreamSettings) 
 		settings.DeletionProtection = &protected
 	}
 	m.applyMinRegionsTo(settings)
+	m.applyPlacementTo(settings)
 	diags := m.applyRetentionTo(ctx, settings)
 	labels := m.Labels
 	if labels.IsNull() {
@@ -307,6 +318,9 @@ func (r *streamResource) Create(ctx context.Context, req resource.CreateRequest,
 	err := r.locks.withLock("stream "+plan.title(), func(*bool) (err error) {
 		// CreateStream would silently adopt a stream with identical settings, and a later destroy would delete another application's events.
 		if existing, err = r.fetchStream(ctx, plan.Tenant.ValueString(), plan.Name.ValueString()); err != nil || existing != nil {
+			return err
+		}
+		if err = r.checkPlacementSupported(ctx, settings); err != nil {
 			return err
 		}
 		response, err = r.streams.CreateStream(ctx, &v1.CreateStreamRequest{Stream: plan.ref(), Settings: settings, TimeoutMs: r.timeoutMs()})
@@ -412,6 +426,10 @@ func (r *streamResource) updateStream(ctx context.Context, plan *streamModel, ex
 	}
 	settings := proto.Clone(current.GetSettings()).(*v1.StreamSettings)
 	if !appendOK(&diags, plan.applyTo(ctx, settings)) || proto.Equal(settings, current.GetSettings()) {
+		return nil, diags
+	}
+	if err := r.checkPlacementSupported(ctx, settings); err != nil {
+		report(&diags, "The stream "+plan.title()+" was not changed", err, nil)
 		return nil, diags
 	}
 	response, err := r.streams.UpdateStream(ctx, &v1.UpdateStreamRequest{

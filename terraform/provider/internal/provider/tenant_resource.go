@@ -31,6 +31,7 @@ type tenantResource struct{ baseResource }
 
 type tenantModel struct {
 	Name               types.String `tfsdk:"name"`
+	Regions            types.Set    `tfsdk:"regions"`
 	DestroyDeadLetters types.Bool   `tfsdk:"destroy_dead_letters"`
 }
 
@@ -49,6 +50,8 @@ func (r *tenantResource) Schema(_ context.Context, _ resource.SchemaRequest, res
 			"name": schema.StringAttribute{Required: true, Validators: []validator.String{nameValidator{"tenant"}},
 				PlanModifiers:       []planmodifier.String{replaceWithWarning("A tenant cannot be renamed.")},
 				MarkdownDescription: "Name of the tenant. Changing it replaces the tenant."},
+			"regions": regionsAttribute("Regions that may store the tenant's streams, dead letters and group state. Defaults to all regions. " +
+				"You can first set it only while the tenant has no streams. If you never set it, Terraform leaves the tenant's regions unchanged."),
 			"destroy_dead_letters": schema.BoolAttribute{Optional: true,
 				MarkdownDescription: "Whether deleting the tenant also deletes the dead-letter streams that its queues created (`STREAM.QUEUE.dead`). " +
 					"They are deleted only if the tenant has no other streams and none of them is protected. Set this to `true` and apply before you delete the tenant."},
@@ -62,7 +65,19 @@ func (r *tenantResource) IdentitySchema(_ context.Context, _ resource.IdentitySc
 	}}
 }
 
-// ModifyPlan names the dead-letter streams that are deleted with the tenant: they are not resources, so the plan does not list them.
+// tenantRegions returns the regions that a tenant is restricted to, without those that are leaving or have left.
+func tenantRegions(tenant *v1.Tenant) types.Set {
+	isLeaving := func(region *v1.StreamRegion) bool { return region.GetState() != v1.StreamRegion_STATE_ACTIVE }
+	return regionSet(mapSlice(slices.DeleteFunc(slices.Clone(tenant.GetRegions()), isLeaving), (*v1.StreamRegion).GetName))
+}
+
+func (r *tenantResource) setRegions(ctx context.Context, plan *tenantModel) error {
+	_, err := r.access.SetTenantRegions(ctx, &v1.SetTenantRegionsRequest{Name: plan.Name.ValueString(), Regions: regionNames(plan.Regions)})
+	return err
+}
+
+// ModifyPlan warns about a change of regions, and names the dead-letter streams that are deleted with the tenant: they are not resources,
+// so the plan does not list them.
 func (r *tenantResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var state, plan tenantModel
 	if req.State.Raw.IsNull() || !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) ||
@@ -70,6 +85,9 @@ func (r *tenantResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 		return
 	}
 	name := state.Name.ValueString()
+	if plan.Name.Equal(state.Name) {
+		warnOfRegionChange("The tenant "+name, state.Regions, plan.Regions, &resp.Diagnostics)
+	}
 	if r.clusterClient == nil || plan.Name.Equal(state.Name) || !state.DestroyDeadLetters.ValueBool() || name == defaultTenant {
 		return
 	}
@@ -115,10 +133,18 @@ func (r *tenantResource) Create(ctx context.Context, req resource.CreateRequest,
 		if existing = known != nil; err != nil || existing {
 			return err
 		}
-		if _, err = r.access.CreateTenant(ctx, &v1.CreateTenantRequest{Name: name}); err == nil {
-			r.tenants.put(name, &v1.Tenant{Name: name})
+		if _, err = r.access.CreateTenant(ctx, &v1.CreateTenantRequest{Name: name}); err != nil {
+			return err
 		}
-		return err
+		if !plan.Regions.IsNull() {
+			if err = r.setRegions(ctx, &plan); err != nil {
+				// Do not leave an unrestricted tenant behind. If this fails too, the first error is the useful one.
+				_, _ = r.access.DeleteTenant(ctx, &v1.DeleteTenantRequest{Name: name})
+				return err
+			}
+		}
+		r.tenants.put(name, &v1.Tenant{Name: name})
+		return nil
 	})
 	if existing {
 		resp.Diagnostics.AddAttributeError(path.Root("name"), "The tenant "+name+" already exists",
@@ -154,17 +180,28 @@ func (r *tenantResource) Read(ctx context.Context, req resource.ReadRequest, res
 	}
 	if tenant == nil {
 		resp.State.RemoveResource(ctx)
+	} else if !state.Regions.IsNull() {
+		resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root("regions"), tenantRegions(tenant))...)
 	}
 	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
-// Update changes only the state, because a new name replaces the tenant.
 func (r *tenantResource) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
-	var plan tenantModel
-	if appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
-		resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
-		resp.Diagnostics.Append(resp.Identity.Set(ctx, tenantIdentity{plan.Name})...)
+	var state, plan tenantModel
+	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
+		return
 	}
+	if !plan.Regions.Equal(state.Regions) {
+		if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
+			return
+		}
+		if err := r.setRegions(ctx, &plan); err != nil {
+			report(&resp.Diagnostics, "The regions of the tenant "+plan.Name.ValueString()+" were not changed", err, nil)
+			return
+		}
+	}
+	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
+	resp.Diagnostics.Append(resp.Identity.Set(ctx, tenantIdentity{plan.Name})...)
 }
 
 func (r *tenantResource) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
@@ -196,4 +233,6 @@ func (r *tenantResource) Delete(ctx context.Context, req resource.DeleteRequest,
 
 func (r *tenantResource) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
 	resource.ImportStatePassthroughWithIdentity(ctx, path.Root("name"), path.Root("name"), req, resp)
+	// Read refreshes only regions that are not null.
+	resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root("regions"), allRegions)...)
 }

@@ -109,3 +109,17 @@ func replaceWithWarning(reason string) planmodifier.String {
 	}
 	return stringplanmodifier.RequiresReplaceIf(decide, reason, reason)
 }
+
+// timestampValidator accepts an RFC 3339 timestamp.
+type timestampValidator struct{}
+
+func (timestampValidator) Description(context.Context) string { return "an RFC 3339 timestamp" }
+func (v timestampValidator) MarkdownDescription(ctx context.Context) string {
+	return v.Description(ctx)
+}
+
+func (timestampValidator) ValidateString(_ context.Context, req validator.StringRequest, resp *validator.StringResponse) {
+	if _, err := time.Parse(time.RFC3339, req.ConfigValue.ValueString()); err != nil && !req.ConfigValue.IsNull() && !req.ConfigValue.IsUnknown() {
+		resp.Diagnostics.AddAttributeError(req.Path, "Invalid time", fmt.Sprintf("%s is not a time such as \"2026-01-31T00:00:00Z\".", req.ConfigValue))
+	}
+}

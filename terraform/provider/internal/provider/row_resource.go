@@ -1,4 +1,4 @@
-// The generic resource behind organisations, quotas, budgets and rate cards.
+// The generic resource behind organisations, quotas, budgets, rate cards, regions and links.
 
 package provider
 
@@ -25,11 +25,10 @@ import (
 	"golang.org/x/text/unicode/norm"
 )
 
-// billingModel is the Terraform model M of a billing resource that the cluster stores as a row R: an organisation, quota, budget or rate
-// card. Each is written as a whole, so they share one lifecycle.
-type billingModel[M, R any] interface {
+// rowModel is the Terraform model M of a resource that the cluster stores as one row R. Such resources share one lifecycle.
+type rowModel[M, R any] interface {
 	*M
-	kind() billingKind
+	kind() rowKind
 	schema() schema.Schema
 	// key returns the import ID. parseKey fills in the model from one, and reports whether it is valid.
 	key() string
@@ -41,23 +40,25 @@ type billingModel[M, R any] interface {
 	checkVisible(ctx context.Context, c *clusterClient) error
 	// setFrom copies a row into the model. Equivalent values keep the configuration's spelling.
 	setFrom(row *R)
-	// put writes the model to the cluster. before is the state that the plan was based on. For a creation, before and current are nil.
+	// put writes the model to the cluster. before is the state that the plan was based on. For a creation, before is nil.
 	put(ctx context.Context, c *clusterClient, before *M, current *R) error
 	remove(ctx context.Context, c *clusterClient) error
 }
 
-type billingKind struct {
+type rowKind struct {
 	// Name of the kind in messages, such as "rate card".
 	name string
 	// identity lists the attributes that, joined by `/`, form the key. importedAs describes that format to users.
 	identity   []string
 	importedAs string
 	errorPaths errorPaths
+	// alwaysExists marks settings that the cluster has by default. Creating the resource takes them over.
+	alwaysExists bool
 }
 
-func (k billingKind) typeName() string { return "meridian_" + strings.ReplaceAll(k.name, " ", "_") }
+func (k rowKind) typeName() string { return "meridian_" + strings.ReplaceAll(k.name, " ", "_") }
 
-func (k billingKind) identityOf(key string) types.Object {
+func (k rowKind) identityOf(key string) types.Object {
 	attributeTypes, values := map[string]attr.Type{}, map[string]attr.Value{}
 	for i, part := range strings.SplitN(key, "/", len(k.identity)) {
 		attributeTypes[k.identity[i]], values[k.identity[i]] = types.StringType, types.StringValue(part)
@@ -70,32 +71,32 @@ var (
 	errStalePlan     = errors.New("the resource was modified or deleted after the plan was created. Plan again to see the difference")
 )
 
-// billingResource implements the resource, and its list for `terraform query`, for any billingModel.
-type billingResource[M, R any, T billingModel[M, R]] struct{ baseResource }
+// rowResource implements the resource, and its list for `terraform query`, for any rowModel.
+type rowResource[M, R any, T rowModel[M, R]] struct{ baseResource }
 
-func (r *billingResource[M, R, T]) kind() billingKind { return T(new(M)).kind() }
+func (r *rowResource[M, R, T]) kind() rowKind { return T(new(M)).kind() }
 
-func (r *billingResource[M, R, T]) title(model T) string {
+func (r *rowResource[M, R, T]) title(model T) string {
 	return "The " + r.kind().name + " " + model.key()
 }
 
-func (r *billingResource[M, R, T]) Metadata(_ context.Context, _ resource.MetadataRequest, resp *resource.MetadataResponse) {
+func (r *rowResource[M, R, T]) Metadata(_ context.Context, _ resource.MetadataRequest, resp *resource.MetadataResponse) {
 	resp.TypeName = r.kind().typeName()
 }
 
-func (r *billingResource[M, R, T]) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
+func (r *rowResource[M, R, T]) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
 	resp.Schema = T(new(M)).schema()
 	resp.Schema.MarkdownDescription += " Import it " + r.kind().importedAs + "."
 }
 
-func (r *billingResource[M, R, T]) IdentitySchema(_ context.Context, _ resource.IdentitySchemaRequest, resp *resource.IdentitySchemaResponse) {
+func (r *rowResource[M, R, T]) IdentitySchema(_ context.Context, _ resource.IdentitySchemaRequest, resp *resource.IdentitySchemaResponse) {
 	resp.IdentitySchema.Attributes = map[string]identityschema.Attribute{}
 	for _, name := range r.kind().identity {
 		resp.IdentitySchema.Attributes[name] = identityschema.StringAttribute{RequiredForImport: true, Description: "The " + r.kind().name + "'s " + name + "."}
 	}
 }
 
-func (r *billingResource[M, R, T]) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
+func (r *rowResource[M, R, T]) Create(ctx context.Context, req resource.CreateRequest, resp *resource.CreateResponse) {
 	plan := T(new(M))
 	if !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, plan)) {
 		return
@@ -106,10 +107,10 @@ func (r *billingResource[M, R, T]) Create(ctx context.Context, req resource.Crea
 		if err != nil {
 			return err
 		}
-		if current != nil {
+		if current != nil && !r.kind().alwaysExists {
 			return errAlreadyExists
 		}
-		return plan.put(ctx, r.clusterClient, nil, nil)
+		return plan.put(ctx, r.clusterClient, nil, current)
 	})
 	if errors.Is(err, errAlreadyExists) {
 		resp.Diagnostics.AddError(r.title(plan)+" already exists", howToImport(r.kind().typeName(), plan.key()))
@@ -124,7 +125,7 @@ func (r *billingResource[M, R, T]) Create(ctx context.Context, req resource.Crea
 	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
-func (r *billingResource[M, R, T]) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
+func (r *rowResource[M, R, T]) Read(ctx context.Context, req resource.ReadRequest, resp *resource.ReadResponse) {
 	state := T(new(M))
 	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, state)) || !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
@@ -147,7 +148,7 @@ func (r *billingResource[M, R, T]) Read(ctx context.Context, req resource.ReadRe
 	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
 
-func (r *billingResource[M, R, T]) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
+func (r *rowResource[M, R, T]) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
 	state, plan := T(new(M)), T(new(M))
 	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, state)) || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, plan)) || !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
@@ -167,7 +168,7 @@ func (r *billingResource[M, R, T]) Update(ctx context.Context, req resource.Upda
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, r.kind().identityOf(plan.key()))...)
 }
 
-func (r *billingResource[M, R, T]) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
+func (r *rowResource[M, R, T]) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	state := T(new(M))
 	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, state)) || !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
 		return
@@ -177,7 +178,7 @@ func (r *billingResource[M, R, T]) Delete(ctx context.Context, req resource.Dele
 	}
 }
 
-func (r *billingResource[M, R, T]) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
+func (r *rowResource[M, R, T]) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
 	kind, key, model := r.kind(), req.ID, T(new(M))
 	if key == "" {
 		parts := make([]string, len(kind.identity))
@@ -194,11 +195,11 @@ func (r *billingResource[M, R, T]) ImportState(ctx context.Context, req resource
 	resp.Diagnostics.Append(resp.Identity.Set(ctx, kind.identityOf(key))...)
 }
 
-func (r *billingResource[M, R, T]) ListResourceConfigSchema(_ context.Context, _ list.ListResourceSchemaRequest, resp *list.ListResourceSchemaResponse) {
+func (r *rowResource[M, R, T]) ListResourceConfigSchema(_ context.Context, _ list.ListResourceSchemaRequest, resp *list.ListResourceSchemaResponse) {
 	resp.Schema = listschema.Schema{MarkdownDescription: "Lists all " + r.kind().name + "s that the provider's principal has permission to see."}
 }
 
-func (r *billingResource[M, R, T]) List(ctx context.Context, req list.ListRequest, stream *list.ListResultsStream) {
+func (r *rowResource[M, R, T]) List(ctx context.Context, req list.ListRequest, stream *list.ListResultsStream) {
 	streamResults(ctx, req, stream, T(new(M)).cache(r.clusterClient), func(row *R) (listItem, diag.Diagnostics) {
 		model := T(new(M))
 		model.setFrom(row)
@@ -207,7 +208,7 @@ func (r *billingResource[M, R, T]) List(ctx context.Context, req list.ListReques
 }
 
 // matchesAny reports whether a row is equivalent to one of the models.
-func matchesAny[M, R any, T billingModel[M, R]](row *R, models ...T) bool {
+func matchesAny[M, R any, T rowModel[M, R]](row *R, models ...T) bool {
 	for _, model := range models {
 		refreshed := *model
 		if T(&refreshed).setFrom(row); reflect.DeepEqual(refreshed, *model) {

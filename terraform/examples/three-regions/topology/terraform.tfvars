@@ -1,0 +1,3 @@
+added_regions = {
+  # uk = { founders = [10, 11, 12] }
+}

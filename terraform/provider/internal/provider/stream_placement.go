@@ -1,0 +1,127 @@
+// The regions and priority attributes of meridian_stream, and the parts that meridian_tenant shares.
+
+package provider
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+
+	"github.com/hashicorp/terraform-plugin-framework-validators/setvalidator"
+	"github.com/hashicorp/terraform-plugin-framework-validators/stringvalidator"
+	"github.com/hashicorp/terraform-plugin-framework/attr"
+	"github.com/hashicorp/terraform-plugin-framework/diag"
+	"github.com/hashicorp/terraform-plugin-framework/path"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
+	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
+	"github.com/hashicorp/terraform-plugin-framework/types"
+
+	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
+)
+
+const (
+	// placementLevel is the feature level from which nodes enforce regions and priorities.
+	placementLevel  = 13
+	defaultPriority = "normal"
+)
+
+// allRegions is the value that removes a restriction. A configuration cannot contain it.
+var allRegions = types.SetValueMust(types.StringType, nil)
+
+var priorities = map[string]v1.StreamPriority{
+	"low": v1.StreamPriority_STREAM_PRIORITY_LOW, defaultPriority: v1.StreamPriority_STREAM_PRIORITY_NORMAL, "high": v1.StreamPriority_STREAM_PRIORITY_HIGH,
+}
+
+var errPlacementUnsupported = errors.New("a node runs version 0.2.0 or older, which would ignore `regions` and `priority`. " +
+	"Upgrade the cluster's nodes, then apply again")
+
+// regionsAttribute rejects an empty set, so that a variable that is empty by mistake cannot remove a restriction.
+func regionsAttribute(description string) schema.SetAttribute {
+	return schema.SetAttribute{Optional: true, ElementType: types.StringType,
+		Validators:          []validator.Set{setvalidator.SizeAtLeast(1), setvalidator.NoNullValues(), setvalidator.ValueStringsAre(nameValidator{"region"})},
+		MarkdownDescription: description + " A region that you remove erases its copy, and cannot be added again."}
+}
+
+func streamRegions() schema.SetAttribute {
+	return regionsAttribute("Regions that may store the stream's events. Defaults to all regions that the tenant may use. " +
+		"You can change it only if the stream was created with `regions`, or with a low or high `priority`.")
+}
+
+func streamPriority() schema.StringAttribute {
+	return schema.StringAttribute{Optional: true, Validators: []validator.String{stringvalidator.OneOf("low", defaultPriority, "high")},
+		MarkdownDescription: "The stream's share of a saturated link between regions: `low`, `normal` (the default) or `high`. " +
+			"You can change it under the same condition as `regions`."}
+}
+
+// regionNames returns the names in a set, sorted.
+func regionNames(regions types.Set) []string {
+	names := mapSlice(regions.Elements(), func(name attr.Value) string { return name.(types.String).ValueString() })
+	return slices.Sorted(slices.Values(names))
+}
+
+// regionSet converts names to a set, which is null if there are none.
+func regionSet(names []string) types.Set {
+	if len(names) == 0 {
+		return types.SetNull(types.StringType)
+	}
+	return types.SetValueMust(types.StringType, mapSlice(names, func(name string) attr.Value { return types.StringValue(name) }))
+}
+
+func priorityName(settings *v1.StreamSettings) string {
+	for name, priority := range priorities {
+		if priority == settings.GetPriority() {
+			return name
+		}
+	}
+	return defaultPriority
+}
+
+// setPlacementFrom copies regions and priority from the cluster if the attribute is configured or being imported.
+func (m *streamModel) setPlacementFrom(settings *v1.StreamSettings, imported bool) {
+	if imported || !m.Regions.IsNull() {
+		m.Regions = regionSet(settings.GetRegions().GetNames())
+	}
+	if priority := priorityName(settings); imported && priority != defaultPriority || !m.Priority.IsNull() {
+		m.Priority = types.StringValue(priority)
+	}
+}
+
+// applyPlacementTo writes only the values that differ, so that settings that already match stay equal to the cluster's.
+func (m *streamModel) applyPlacementTo(settings *v1.StreamSettings) {
+	if names := regionNames(m.Regions); !m.Regions.IsNull() && !slices.Equal(names, regionNames(regionSet(settings.GetRegions().GetNames()))) {
+		settings.Regions = &v1.StreamRegions{Names: names}
+	}
+	if !m.Priority.IsNull() && m.Priority.ValueString() != priorityName(settings) {
+		settings.Priority = priorities[m.Priority.ValueString()]
+	}
+}
+
+// checkPlacementSupported returns an error if an older node could drop the settings' regions or priority, and copy the events everywhere.
+func (c *clusterClient) checkPlacementSupported(ctx context.Context, settings *v1.StreamSettings) error {
+	if len(settings.GetRegions().GetNames()) == 0 && priorityName(settings) == defaultPriority {
+		return nil
+	}
+	supported, err := c.supports(ctx, placementLevel)
+	if err == nil && !supported {
+		return errPlacementUnsupported
+	}
+	return err
+}
+
+// warnOfRegionChange warns about the changes of `regions` that cannot be undone.
+func warnOfRegionChange(title string, before, after types.Set, diags *diag.Diagnostics) {
+	if before.IsNull() || after.IsUnknown() || slices.ContainsFunc(after.Elements(), attr.Value.IsUnknown) {
+		return
+	}
+	if after.IsNull() {
+		diags.AddAttributeWarning(path.Root("regions"), title+" will no longer be restricted to "+strings.Join(regionNames(before), ", "),
+			"Its events, including the existing ones, will be copied to the other regions.")
+		return
+	}
+	kept := regionNames(after)
+	if leaving := slices.DeleteFunc(regionNames(before), func(name string) bool { return slices.Contains(kept, name) }); len(leaving) > 0 {
+		diags.AddAttributeWarning(path.Root("regions"), title+" will be erased in "+strings.Join(leaving, ", "),
+			"The events stay readable in the remaining regions. A region that was removed cannot be added again.")
+	}
+}

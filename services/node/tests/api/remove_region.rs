@@ -149,3 +149,23 @@ async fn forced_removal_reports_the_events_that_only_the_region_has() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn remaining_regions_share_the_longest_copy_of_a_lost_region() {
+    let mut nodes = TestNode::start_regions(&["us", "ap", "eu"], |_| {}).await;
+    let (mut eu, us, ap) = (nodes.pop().unwrap(), &nodes[0], &nodes[1]);
+    eu.create_stream("a", 1).await;
+    set_paused(us, true).await;
+    eu.publish_values("a", 0, &["1", "2"]).await;
+    wait_until("ap has the events", async || events_from(ap, "eu").await == 2).await;
+    eu.request_stop();
+    eu.wait_stopped().await;
+
+    wait_until("the preview lists where the lane ends", async || {
+        let losses = status(us, "eu", true).await.losses.unwrap_or_default();
+        losses.unreachable_nodes == [3] && losses.lanes.iter().map(|lane| lane.first_offset).eq([2])
+    })
+    .await;
+    remove_when_ready(us, v1::RemoveRegionRequest { force: true, ..removal("eu") }).await;
+    wait_until("us has copied the events from ap", async || events_from(us, "eu").await == 2).await;
+}

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use meridian_connect::target::Target;
+use meridian_sdk::residency::active_regions;
 use meridian_sdk::v1::{Deletion, StrayEvents};
 use meridian_sdk::{Admin, ConsumerOptions, Event, Item, Publisher, PublisherOptions};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
@@ -140,6 +141,17 @@ pub async fn recover(args: Recover) -> Outcome {
         client.publisher(destination_stream, options).await,
     )
     .await?;
+    let allowed = deletion.stream.as_ref().map(|stream| active_regions(&stream.regions)).unwrap_or_default();
+    if !allowed.is_empty() {
+        let reached = active_regions(&admin.get_stream(destination_stream).await?.regions);
+        if reached.is_empty() || !reached.iter().all(|region| allowed.contains(region)) {
+            return Err(Failure::bad_input(format!(
+                "cannot recover into stream {destination_stream}: the deleted stream was restricted to {0}. Use --into \
+                 with a stream that was created with `--regions {0}`",
+                allowed.join(",")
+            )));
+        }
+    }
     let options = ConsumerOptions { timeout: args.timeout, ..ConsumerOptions::default() };
     let mut consumer = client.consumer_of_deleted(&name, id, options)?;
     let mut republished_count = 0;

@@ -59,9 +59,10 @@ impl QueueHandle {
 async fn run_maintenance(queue: QueueHandle) {
     let mut consecutive_failures = 0_u32;
     loop {
-        // Stop maintenance if the stream is deleted, because its events cannot be read. Keep the in-flight events, in
-        // case the stream is undeleted.
-        let stream_exists = queue.manager.catalog().state().stream(queue.id.stream).is_some();
+        // Stop maintenance if the stream is deleted or has left this region, because its events cannot be read. Keep
+        // the in-flight events, in case the stream is undeleted.
+        let stream_exists =
+            queue.source_stream().is_some_and(|row| queue.manager.check_stores_stream(&row).is_ok());
         let tick_result = queue.update(|queue_state, now| {
             let has_expired = queue_state.queue.tick(now);
             queue_state.has_maintenance_task = stream_exists && !queue_state.queue.is_idle();

@@ -42,6 +42,20 @@ async fn creates_lists_updates_and_deletes_streams() {
     assert!(matches!(second_delete, Err(SdkError::Refused(e)) if e.reason == Reason::StreamNotFound));
 }
 
+/// The fake node reports no feature level, like release 0.2.0.
+#[tokio::test]
+async fn does_not_send_regions_to_a_node_that_would_ignore_them() {
+    let server = FakeServer::start(1, 1);
+    let admin = client(&[server.endpoint()]).admin();
+    let regions = Some(meridian_sdk::v1::StreamRegions { names: vec!["us".to_owned()] });
+    let restricted = StreamSettings { regions, ..settings(1) };
+    let create_error = admin.create_stream("a", restricted.clone()).await.unwrap_err();
+    for error in [create_error, admin.update_stream("s", restricted, 0).await.unwrap_err()] {
+        assert!(error.to_string().contains("older than 0.3.0"), "{error}");
+    }
+    assert_eq!(admin.list_streams().await.unwrap().len(), 1, "no unrestricted stream is left behind");
+}
+
 #[tokio::test]
 async fn sends_replication_and_restore_requests() {
     let server = FakeServer::start(6, 1);

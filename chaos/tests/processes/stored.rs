@@ -345,6 +345,30 @@ fn data_of_release_0_1_0_opens_and_keeps_working() {
 }
 
 #[test]
+fn cluster_of_release_0_1_0_gains_a_region() {
+    let mut cluster = open_cluster_from_release("0.1.0");
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    for region in cluster.regions() {
+        wait_until(&format!("{region} knows that all nodes are upgraded"), WAIT_TIMEOUT, || {
+            let topology = runtime.block_on(async {
+                let client = Client::connect(cluster.endpoints(&region), ClientOptions::default());
+                client.expect("endpoints").admin().topology().await.expect("the node is running")
+            });
+            let level = topology.supported_feature_level;
+            if level >= 13 { Ok(()) } else { Err(format!("the nodes support level {level}")) }
+        });
+    }
+    let _ = cluster.spawn_dev_command(&["add-region", "sa"]).finish(2 * WAIT_TIMEOUT).assert_success();
+    cluster.reload_regions();
+    for stream in STREAMS {
+        cluster.wait_converged(stream, WAIT_TIMEOUT);
+        let recorded = std::fs::read_to_string(cluster.path(&format!("read/{stream}.ndjson")));
+        let recorded = parse_event_lines(&recorded.expect("the archive has the file"));
+        assert!(consume(&cluster, "sa", stream, "start") == recorded, "other events are read in {stream}");
+    }
+}
+
+#[test]
 fn data_of_release_0_2_0_opens_and_keeps_working() {
     let mut cluster = open_cluster_from_release("0.2.0");
     let usage_reports_path = cluster.node_dir("us").join("usage-reports");

@@ -3,18 +3,17 @@
 use std::time::Duration;
 
 use meridian_metadata::catalog::{Catalog, Change, RegionChange, RegionRow, RegionState};
-use meridian_types::listed;
+use meridian_types::{NodeId, listed};
 use meridian_wire::v1::world_link::State;
 use meridian_wire::{ApiError, v1};
 
 use super::overview::get_world::cluster_overview;
-use super::overview::local_region::current_region_report;
 use super::rows::region_row;
 use crate::admin::Admin;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Makes this node's region active once it has copied the other regions' events. Every node of a joining region runs
+/// Makes this node's region active once it mirrors the other regions and they mirror it. Every node of a joining region runs
 /// this task, so a join survives the restart or loss of any of them.
 pub async fn activate_when_caught_up(admin: Admin) {
     loop {
@@ -27,9 +26,8 @@ pub async fn activate_when_caught_up(admin: Admin) {
             RegionState::Draining => continue,
             RegionState::Active | RegionState::Removed | RegionState::Witness => return,
         }
-        let Ok(report) = current_region_report(&admin).await else { continue };
-        let nodes = report.region.map(|region| region.nodes).unwrap_or_default();
-        if join_blocker(&required_origins(&state, region), &nodes, &report.inbound).is_some() {
+        let overview = Box::pin(cluster_overview(&admin, &v1::GetWorldRequest::default())).await;
+        if !overview.is_ok_and(|overview| waiting_for(&state, region, &overview).is_none()) {
             continue;
         }
         match admin.gateway().propose_change(Change::Region(RegionChange::Activate(region.id))).await {
@@ -63,28 +61,49 @@ fn region_status(state: &Catalog, region: &RegionRow, overview: &v1::GetWorldRes
     if region.state != RegionState::Joining {
         return status;
     }
-    let is_missing = |node: &u32| !status.nodes.contains(node);
-    let founders = region.founders.iter().filter(|node| !state.is_removed(**node));
-    let missing_founders: Vec<u32> = founders.map(|node| node.0).filter(is_missing).collect();
-    let report = overview.regions.iter().find(|report| report.name == region.name.as_str());
-    let report = report.filter(|report| report.age_ms.is_some() && report.unreachable.is_empty());
-    status.waiting_for = match report {
-        _ if !missing_founders.is_empty() => {
-            format!("`meridian node add` for these founders: {}", listed(&missing_founders))
-        }
-        None => "a majority of its nodes to start".to_owned(),
-        Some(report) => {
-            let origins = required_origins(state, region);
-            let is_required = |link: &&v1::WorldLink| {
-                link.region == region.name.as_str() && origins.contains(&link.origin.as_str())
-            };
-            let links: Vec<v1::WorldLink> = overview.links.iter().filter(is_required).cloned().collect();
-            (status.backlog, status.caught_up_in_ms) = total_backlog(&links);
-            join_blocker(&origins, &report.nodes, &links)
-                .unwrap_or_else(|| "a majority of the catalog's voters".to_owned())
-        }
-    };
+    let origins = required_origins(state, region);
+    if region_report(region, overview).is_some() {
+        (status.backlog, status.caught_up_in_ms) = total_backlog(&inbound_links(region, &origins, overview));
+    }
+    status.waiting_for = waiting_for(state, region, overview)
+        .unwrap_or_else(|| "a majority of the catalog's voters".to_owned());
     status
+}
+
+/// Returns what a joining region still waits for, or `None` if it can become active.
+fn waiting_for(state: &Catalog, region: &RegionRow, overview: &v1::GetWorldResponse) -> Option<String> {
+    let is_missing = |node: &&NodeId| state.node(**node).is_none() && !state.is_removed(**node);
+    let missing_founders: Vec<_> = region.founders.iter().filter(is_missing).collect();
+    if !missing_founders.is_empty() {
+        return Some(format!("`meridian node add` for these founders: {}", listed(missing_founders)));
+    }
+    let Some(report) = region_report(region, overview) else {
+        return Some("a majority of its nodes to start".to_owned());
+    };
+    let origins = required_origins(state, region);
+    let is_mirrored_by = |other: &str| {
+        let mut links = overview.links.iter().filter(|link| link.origin == region.name.as_str());
+        links.any(|link| link.region == other && matches!(link.state(), State::Live | State::CatchingUp))
+    };
+    join_blocker(&origins, &report.nodes, &inbound_links(region, &origins, overview)).or_else(|| {
+        let other = origins.iter().find(|other| !is_mirrored_by(other))?;
+        Some(format!("region {other} to connect to it"))
+    })
+}
+
+/// Returns a region's current report, or `None` if the region is unreachable.
+fn region_report<'a>(region: &RegionRow, overview: &'a v1::GetWorldResponse) -> Option<&'a v1::WorldRegion> {
+    let report = overview.regions.iter().find(|report| report.name == region.name.as_str());
+    report.filter(|report| report.age_ms.is_some() && report.unreachable.is_empty())
+}
+
+fn inbound_links(
+    region: &RegionRow,
+    origins: &[&str],
+    overview: &v1::GetWorldResponse,
+) -> Vec<v1::WorldLink> {
+    let links = overview.links.iter().filter(|link| link.region == region.name.as_str());
+    links.filter(|link| origins.contains(&link.origin.as_str())).cloned().collect()
 }
 
 /// Returns the names of the regions whose events `region` must have before it becomes active. A region that is joining

@@ -23,7 +23,7 @@ pub(super) async fn region_report(admin: &Admin, since_ms: u64) -> Result<v1::Re
 ///
 /// # Errors
 /// NOT_READY if this node cannot report yet.
-pub(crate) async fn current_region_report(admin: &Admin) -> Result<v1::RegionWord, ApiError> {
+pub(super) async fn current_region_report(admin: &Admin) -> Result<v1::RegionWord, ApiError> {
     admin.check_readable()?;
     let local_region_name = admin.local_node().region.as_str();
     let nodes = admin.node_rows().into_iter().filter(|node| node.region == local_region_name);

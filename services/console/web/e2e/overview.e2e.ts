@@ -99,3 +99,18 @@ test('shows a failed region as unreachable in its card and its links', async () 
   await screenshot(page, 'link');
   expect(errors).toEqual([]);
 });
+
+test('forces the removal of the failed region after showing what may be lost', async () => {
+  const { page, errors } = await open(browser, `${cluster.console}/regions/ap`);
+  await page.getByRole('button', { name: 'Remove region…' }).click();
+  const dialog = page.getByRole('dialog');
+  await dialog.getByLabel('Action').selectOption('force');
+  await dialog.getByText(/^The loss cannot be counted/).waitFor();
+  await dialog.getByLabel(/This cannot be undone/).fill('ap');
+  await dialog.getByRole('button', { name: 'Remove permanently' }).click();
+  await page.getByText(/^This region was removed/).waitFor();
+  await page.getByRole('main').getByRole('link', { name: 'overview', exact: true }).click();
+  await page.getByRole('region', { name: 'Region us' }).waitFor();
+  expect(await page.getByText('Unreachable', { exact: true }).count()).toBe(0);
+  expect(errors).toEqual([]);
+});

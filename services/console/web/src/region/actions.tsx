@@ -22,6 +22,7 @@ import {
 } from './forecast';
 import { ForecastText } from './forecast-text';
 import type { Action } from './region-search';
+import { RemoveRegionDialog } from './remove-region-dialog';
 import { ReplaceDialog } from './replace-dialog';
 import { RestoreDialog } from './restore-dialog';
 import type { RegionState } from './use-region';
@@ -43,6 +44,7 @@ export function RegionActionDialog({ action, node, shard, ...props }: RegionActi
   // Evaluated once: a node removed by this dialog disappears before the response arrives.
   const [nodeExists] = useState(() => props.state.nodes.some(({ id }) => id === node));
   if (action === 'restore') return <RestoreDialog {...props} />;
+  if (action === 'remove-region') return <RemoveRegionDialog {...props} />;
   if (action === 'replicas') return <ReplicasDialog {...props} />;
   if (action === 'move') return <MoveDialog {...props} name={shard} />;
   if (node === undefined || !nodeExists) {

@@ -24,6 +24,7 @@ import { StatusBadge } from '../ui/status-badge';
 import { RegionActionDialog } from './actions';
 import { NodesTable } from './nodes-table';
 import type { Action } from './region-search';
+import { MissingRegionText, RemovalNotice } from './remove-region-dialog';
 import { ShardsTable } from './shards-table';
 import { useRegion } from './use-region';
 
@@ -54,7 +55,7 @@ export function RegionPage() {
     return (
       <Page title={name}>
         <p>
-          This region does not exist. Go to the <Link to="/">overview</Link>.
+          <MissingRegionText name={name} /> Go to the <Link to="/">overview</Link>.
         </p>
       </Page>
     );
@@ -88,12 +89,16 @@ export function RegionPage() {
               <button type="button" onClick={() => open('restore')}>
                 Restore…
               </button>
+              <button type="button" onClick={() => open('remove-region')}>
+                Remove region…
+              </button>
             </span>
           )}
         </>
       }
     >
       <StaleDataNotice query={overview} />
+      <RemovalNotice name={name} />
       {isUnreachable(region) && (
         <div className="notice" role="status">
           <p>

@@ -2,7 +2,16 @@
 
 import { enumParam, positiveIntParam, textParam } from '../text/search-params';
 
-export const ACTIONS = ['drain', 'undo', 'move', 'replace', 'remove', 'restore', 'replicas'] as const;
+export const ACTIONS = [
+  'drain',
+  'undo',
+  'move',
+  'replace',
+  'remove',
+  'restore',
+  'replicas',
+  'remove-region',
+] as const;
 
 export type Action = (typeof ACTIONS)[number];
 

@@ -49,7 +49,10 @@ export function useRegion(name: string): RegionState {
     nodes,
     nameOf,
     replication: topology.data?.replication ?? 0,
-    shards: shardRows(topology.data?.regions ?? [], received),
+    shards: shardRows(
+      topology.data === undefined ? [] : [...topology.data.regions, ...topology.data.removedRegions],
+      received,
+    ),
     answers: {
       data: received.length > 0 ? received : undefined,
       at: Math.max(0, ...readings.map(({ at }) => at)),

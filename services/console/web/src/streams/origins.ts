@@ -24,5 +24,8 @@ export function origins(regions: readonly Region[]): Origins {
 /** Returns `undefined` until the topology has loaded. */
 export function useOrigins(): Origins | undefined {
   const { data } = useTopology();
-  return useMemo(() => (data === undefined ? undefined : origins(data.regions)), [data]);
+  return useMemo(
+    () => (data === undefined ? undefined : origins([...data.regions, ...data.removedRegions])),
+    [data],
+  );
 }

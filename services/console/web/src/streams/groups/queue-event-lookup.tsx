@@ -28,7 +28,8 @@ interface QueueEventLookupProps {
 
 /** Looks up the delivery state of one event in a queue. */
 export function QueueEventLookup({ source, queue, requested, onQueryChange }: QueueEventLookupProps) {
-  const regions = useTopology().data?.regions;
+  const topology = useTopology().data;
+  const regions = topology && [...topology.regions, ...topology.removedRegions];
   const now = useNow(1000);
   const tenantArgs = useTenantArgs(source.tenant);
   const position = requested === undefined ? undefined : parsePosition(requested);

@@ -109,8 +109,10 @@ impl LatencyWindow {
             return;
         }
         let needed_bytes = self.sample_bytes * (latency_ms + latency_ms / 4 + HEADROOM_MS) / elapsed_ms;
-        // The throughput of a connection that had nothing to send says nothing about its capacity.
-        if self.was_saturated || needed_bytes > self.window_bytes {
+        if needed_bytes > self.window_bytes {
+            self.window_bytes = needed_bytes;
+        } else if self.was_saturated {
+            // Shrink only now, because a connection that had nothing to send may have a higher capacity.
             self.window_bytes = self.window_bytes.midpoint(needed_bytes).max(MIN_WINDOW_BYTES);
         }
         if self.window_bytes == MIN_WINDOW_BYTES {

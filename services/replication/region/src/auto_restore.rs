@@ -212,17 +212,20 @@ fn summarise_past_shards(
     restore_command: &RestoreRegion,
     reports: &[v1::ListShardsResponse],
 ) -> Vec<PastIncarnation> {
-    let to_applied_seq = |shard: &v1::Shard| {
+    let to_applied_seq = |node: NodeId, shard: &v1::Shard| {
         let shard_ref = v1::ShardRef { origin: shard.origin, number: shard.number };
         let id = ShardId::try_from(&shard_ref).ok()?;
-        Some(((id.origin, shard.number), Seq(shard.applied)))
+        // A region that is erasing a shard never sends it again.
+        let is_erased = catalog.node(node).is_some_and(|row| catalog.must_erase(row.region, id.no));
+        (!is_erased).then_some(((id.origin, shard.number), Seq(shard.applied)))
     };
     let is_in_region = |node| catalog.node(node).is_some_and(|row| row.region == restore_command.region);
     let reports: Vec<_> = reports
         .iter()
         .map(|reports| {
             let node = NodeId(reports.node);
-            (node, is_in_region(node), reports.shards.iter().filter_map(to_applied_seq).collect())
+            let seqs = reports.shards.iter().filter_map(|shard| to_applied_seq(node, shard));
+            (node, is_in_region(node), seqs.collect())
         })
         .collect();
     let origins = catalog.past_origins_after_restore(restore_command.region).into_iter();

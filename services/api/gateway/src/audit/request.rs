@@ -505,9 +505,8 @@ mod tests {
         const NO_OP_EXEMPT_METHODS: [&str; 5] =
             ["CreateApiKey", "DeleteStream", "CreateGroup", "DeleteGroup", "PutQueue"];
         for call in CALLS.iter().filter(|call| call.is_change) {
-            let has_mutating_verb = ["Create", "Delete", "Revoke", "Put", "Start", "Seal", "SetHome"]
-                .iter()
-                .any(|verb| call.method().starts_with(verb));
+            let verbs = ["Create", "Delete", "Revoke", "Put", "Start", "Seal", "SetHome", "SetShardCount"];
+            let has_mutating_verb = verbs.iter().any(|verb| call.method().starts_with(verb));
             // An empty response decodes with every flag false, which means "nothing changed" only for methods that
             // create or delete.
             let reports_noop = is_unchanged(call.path, Bytes::new()).unwrap();

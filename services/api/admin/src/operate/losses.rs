@@ -77,7 +77,9 @@ pub(super) fn surviving_seqs(catalog: &Catalog, region: RegionId, survey: &Surve
     let mut seqs = BTreeMap::new();
     for row in catalog.live_regions().filter(|row| row.id != region) {
         for (shard, target) in catalog.shards_of(row.origin()).flat_map(|shard| row.recovery_targets(shard)) {
-            let logs = reports.values().filter_map(|report| report.shards.get(&shard));
+            let may_send = |id| catalog.node(id).is_some_and(|node| catalog.may_store(node.region, shard.no));
+            let sources = reports.iter().filter(|(node, _)| may_send(**node));
+            let logs = sources.filter_map(|(_, report)| report.shards.get(&shard));
             let surviving = logs.map(|log| log.end).max().unwrap_or_default();
             if surviving < target {
                 seqs.insert(shard, surviving);

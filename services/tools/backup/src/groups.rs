@@ -20,10 +20,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Reads the groups of a tenant, by stream name. Returns `None` if the nodes' release cannot export groups.
 pub(crate) async fn export_groups(
     admin: &Admin,
-    regions: &[v1::Region],
+    topology: &v1::GetTopologyResponse,
 ) -> Result<Option<HashMap<String, Vec<GroupEntry>>>, BackupError> {
     let mut group_keys = BTreeSet::new();
-    for region in regions {
+    for region in topology.regions.iter().chain(&topology.removed_regions) {
         for group in admin.list_groups_of_region(&region.name).await? {
             group_keys.insert((group.stream.unwrap_or_default().stream, group.group, group.active_region));
         }
@@ -45,18 +45,18 @@ pub(crate) async fn export_groups(
             results => results?,
         };
     let mut groups: HashMap<String, Vec<GroupEntry>> = HashMap::new();
-    for (stream, group) in results.into_iter().flatten().filter(|(_, group)| has_region(group, regions)) {
+    for (stream, group) in
+        results.into_iter().flatten().filter(|(_, group)| has_region(group, &topology.regions))
+    {
         groups.entry(stream).or_default().push(group);
     }
     Ok(Some(groups))
 }
 
 /// Whether the group can still run. A regional group ends with its region, but a global group moves to another.
-fn has_region(group: &GroupEntry, regions: &[v1::Region]) -> bool {
+fn has_region(group: &GroupEntry, live_regions: &[v1::Region]) -> bool {
     group.settings().scope() == v1::GroupScope::Global
-        || !regions
-            .iter()
-            .any(|region| region.name == group.region && region.state() == v1::RegionState::Removed)
+        || live_regions.iter().any(|region| region.name == group.region)
 }
 
 /// The outcome of restoring groups and queues.
@@ -319,12 +319,7 @@ mod tests {
 
     #[test]
     fn only_global_groups_outlive_their_region() {
-        let region = |name: &str, state: v1::RegionState| v1::Region {
-            name: name.into(),
-            state: state.into(),
-            ..Default::default()
-        };
-        let regions = [region("us", v1::RegionState::Draining), region("eu", v1::RegionState::Removed)];
+        let regions = [v1::Region { name: "us".into(), ..Default::default() }];
         let is_saved = |region: &str, is_global: bool| {
             let mut settings = v1::StoredGroup::default();
             if is_global {

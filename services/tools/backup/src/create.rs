@@ -292,7 +292,7 @@ pub async fn create(
     for tenant in tenants_with_streams {
         let admin = tenant_client(client, &tenant, idle_timeout)?.admin();
         let Some(mut saved_groups) =
-            Box::pin(groups::export_groups(&admin, &topology.regions)).await?
+            Box::pin(groups::export_groups(&admin, &topology)).await?
         else {
             omission_messages.push(format!(
                 "the groups and queues of tenant {tenant} (to include them, upgrade all nodes to release 0.3.0)"

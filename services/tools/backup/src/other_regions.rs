@@ -36,10 +36,7 @@ pub(crate) struct TrimmedStream {
 
 impl OtherRegion {
     pub fn list_from_topology(topology: &v1::GetTopologyResponse) -> Vec<Self> {
-        let other_regions = topology
-            .regions
-            .iter()
-            .filter(|region| region.name != topology.region && region.state() != v1::RegionState::Removed);
+        let other_regions = topology.regions.iter().filter(|region| region.name != topology.region);
         let to_other_region = |region: &v1::Region| {
             let nodes = topology.nodes.iter().filter(|node| node.region == region.name);
             Self { name: region.name.clone(), nodes: nodes.map(|node| NodeId(node.id)).collect() }

@@ -182,6 +182,13 @@ fn shrink_region(facts: &mut ClusterFacts, region: &str, size: usize) {
 const CASES: &[TestCase] = &[
     (|_| {}, &[]),
     (
+        |facts| {
+            let witness = Node { id: 10, region: "tiebreak".into(), live: Some(false), ..Node::default() };
+            facts.overview.witnesses.push(witness);
+        },
+        &[(Check::Quorum, Problem, "", "witness tiebreak (node 10) does not respond")],
+    ),
+    (
         |facts| facts.nodes[1].report = Err(NoReportReason::Dead),
         &[(Check::Nodes, Problem, "2", "the node sends no heartbeats to its region")],
     ),

@@ -291,9 +291,7 @@ pub async fn create(
         streams.iter().filter(|entry| !entry.is_usage_stream()).map(|entry| entry.tenant.clone()).collect();
     for tenant in tenants_with_streams {
         let admin = tenant_client(client, &tenant, idle_timeout)?.admin();
-        let Some(mut saved_groups) =
-            Box::pin(groups::export_groups(&admin, &topology)).await?
-        else {
+        let Some(mut saved_groups) = Box::pin(groups::export_groups(&admin, &topology)).await? else {
             omission_messages.push(format!(
                 "the groups and queues of tenant {tenant} (to include them, upgrade all nodes to release 0.3.0)"
             ));

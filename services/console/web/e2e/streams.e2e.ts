@@ -129,3 +129,47 @@ test('creates, publishes to, reads, verifies, trims and deletes a stream', async
   await page.getByText('This tenant has no streams yet.').waitFor();
   expect(errors).toEqual([]);
 });
+
+test('restricts a tenant and a stream to regions', async () => {
+  const { page, errors } = await open(browser, `${cluster.console}/access/tenants`);
+  const dialog = page.getByRole('dialog');
+  await page.getByRole('button', { name: 'Create tenant…' }).click();
+  await dialog.getByLabel('Name', { exact: true }).fill('shop');
+  for (const region of ['eu', 'ap']) await dialog.getByLabel(`Store in ${region}`).check();
+  await dialog.getByText('meridian tenant create shop --regions ap,eu').waitFor();
+  await dialog.getByRole('button', { name: 'Create', exact: true }).click();
+  await dialog.waitFor({ state: 'detached' });
+  await page.getByRole('link', { name: 'Change the regions of shop' }).click();
+  await dialog.getByLabel('Store in us').check();
+  await dialog.getByRole('button', { name: 'Save', exact: true }).click();
+  await page.getByText('us, eu, ap', { exact: true }).waitFor();
+
+  // The console runs in us.
+  await page.goto(`${cluster.console}/streams?tenant=shop`);
+  await page.getByRole('button', { name: 'Create stream…' }).click();
+  await dialog.getByLabel('Name', { exact: true }).fill('carts');
+  await dialog.getByLabel('Store in eu').check();
+  await dialog.getByLabel('Replication priority').selectOption({ label: 'high' });
+  await dialog
+    .getByText('meridian stream create carts --partitions 4 --regions eu --priority high')
+    .waitFor();
+  expect(await a11yViolations(page)).toEqual([]);
+  await dialog.getByRole('button', { name: 'Create', exact: true }).click();
+  await page.getByText(/^This stream is stored only in eu,/).waitFor();
+  expect(await page.getByRole('button', { name: 'Publish…' }).count()).toBe(0);
+  cluster.run(['publish', 'carts', '--tenant', 'shop', '--file', '-', '--region', 'eu'], '1\n');
+  await page.getByRole('link', { name: 'Verification' }).click();
+  await page.getByRole('button', { name: 'Verify', exact: true }).click();
+  await page.getByText('Region us must not store the stream, and holds none of it').waitFor();
+  await screenshot(page, 'residency');
+
+  await page.getByRole('link', { name: 'Details', exact: true }).click();
+  await page.getByRole('button', { name: 'Edit…' }).click();
+  await dialog.getByLabel('Store in us').check();
+  await dialog.getByLabel('Store in eu').uncheck();
+  await dialog.getByText(/^The copy in eu will be erased/).waitFor();
+  await dialog.getByLabel(/This cannot be undone/).fill('carts');
+  await dialog.getByRole('button', { name: 'Save', exact: true }).click();
+  await page.getByText(/^us, eu \((leaving|removed)/).waitFor();
+  expect(errors).toEqual([]);
+});

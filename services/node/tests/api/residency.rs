@@ -60,10 +60,10 @@ async fn wait_for_event(client: &Client, stream: &str) {
     while !matches!(consumer.next().await.unwrap(), Item::Event(_)) {}
 }
 
-async fn wait_until_erased(admin: &Admin, region: &str) {
-    wait_until("the region has erased the stream", async || {
+async fn wait_until_left(admin: &Admin, region: &str) {
+    wait_until("the region has left the stream", async || {
         let regions = admin.get_stream("orders").await.unwrap().regions;
-        regions.iter().any(|row| row.name == region && row.state() == State::Erased)
+        regions.iter().any(|row| row.name == region && matches!(row.state(), State::Erasing | State::Erased))
     })
     .await;
 }
@@ -221,7 +221,7 @@ async fn failover_publisher_uses_only_the_regions_of_the_stream() {
     assert_eq!(publish().await, RegionId(2));
     // The publisher is idle while its region leaves.
     clients[0].admin().update_stream("orders", stored_in(&["uk"]), 0).await.unwrap();
-    wait_until_erased(&clients[1].admin(), "eu").await;
+    wait_until_left(&clients[1].admin(), "eu").await;
     assert_eq!(publish().await, RegionId(3));
 }
 
@@ -303,7 +303,7 @@ async fn kafka_topics_outlive_regions_that_leave_the_stream_or_the_cluster() {
     publish(&clients[2], 2).await;
     let admin = clients[0].admin();
     admin.update_stream("orders", stored_in(&["us", "uk"]), 0).await.unwrap();
-    wait_until_erased(&clients[1].admin(), "eu").await;
+    wait_until_left(&clients[1].admin(), "eu").await;
     let removal = v1::RemoveRegionRequest { name: "uk".into(), ..Default::default() };
     wait_until("the removal starts", async || {
         nodes[0].topology().remove_region(removal.clone()).await.is_ok()

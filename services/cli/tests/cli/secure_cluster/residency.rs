@@ -46,9 +46,10 @@ fn restrictions_are_shown_verified_and_restored() {
         assert_eq!(run_json(line)["regions"], json!({ "eu": "active" }), "{line}");
     }
 
-    let moved = run_json("stream update orders --regions us --region eu --wait --yes --json");
-    assert_eq!(moved["regions"], json!({ "us": "active", "eu": "erased" }));
     let report = run_json("verify orders --wait 30s --json");
     assert_eq!(report["events"], 1);
-    assert_eq!(report["excluded_regions"], json!([{ "region": "eu", "status": "empty" }]));
+    assert_eq!(report["excluded_regions"], json!([{ "region": "us", "status": "empty" }]));
+    let widened = run_json("stream update orders --regions us,eu --region eu --wait --json");
+    assert_eq!(widened["regions"], json!({ "us": "active", "eu": "active" }));
+    assert!(run_ok("verify orders --wait 30s").contains("byte-identical in 2 regions"));
 }

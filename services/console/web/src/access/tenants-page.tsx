@@ -1,11 +1,21 @@
 import { getRouteApi, Link } from '@tanstack/react-router';
 import { useCallback, useState } from 'react';
+import { useRpcMutation } from '../api/calls';
 import { usePages } from '../api/pages';
 import { AccessService, type Tenant } from '../gen/meridian/v1/access_pb';
+import {
+  activeRegions,
+  DEFAULT_PLACEMENT,
+  describeRegions,
+  placementArgs,
+  removedRegions,
+} from '../streams/placement';
+import { ErasureWarning, RegionsField } from '../streams/placement-fields';
 import { nameError } from '../streams/settings';
 import { SYSTEM_TENANT } from '../streams/tenants';
 import { ActionDialog } from '../ui/action-dialog';
 import type { Column } from '../ui/data-table';
+import { FormDialog } from '../ui/form-dialog';
 import { TextField } from '../ui/text-field';
 import { useAccessManagement } from './access-frame';
 import { ManagedList } from './managed-list';
@@ -17,7 +27,23 @@ const key = ({ name }: Tenant) => name;
 const searchTexts = ({ name }: Tenant) => [name];
 const isBuiltIn = ({ name }: Tenant) => [SYSTEM_TENANT, 'default'].includes(name);
 
-/** Lists, creates and deletes tenants. */
+const regionsArgs = (before: readonly string[], after: readonly string[]) =>
+  placementArgs({ ...DEFAULT_PLACEMENT, regions: before }, { ...DEFAULT_PLACEMENT, regions: after });
+const REGIONS_HINT =
+  "The tenant's streams, dead letters and consumer group state stay in the selected regions. Select none to use all regions. A tenant can first be restricted only while it has no streams.";
+
+const regionsLink = ({ name }: Tenant) =>
+  name !== SYSTEM_TENANT && (
+    <Link
+      to="/access/tenants"
+      search={{ do: 'regions', row: name }}
+      aria-label={`Change the regions of ${name}`}
+    >
+      Regions…
+    </Link>
+  );
+
+/** Lists, creates, restricts and deletes tenants. */
 export function TenantsPage() {
   const search = route.useSearch();
   const navigate = route.useNavigate();
@@ -33,6 +59,7 @@ export function TenantsPage() {
       void navigate({ search: (before) => ({ ...before, ...to }), replace }),
     [navigate],
   );
+  const edited = tenants.rows.find(({ name }) => search.do === 'regions' && name === search.row);
   return (
     <ManagedList
       title="Tenants"
@@ -49,7 +76,12 @@ export function TenantsPage() {
       isBuiltIn={isBuiltIn}
       onCreate={(_, close) => <CreateDialog onClose={close} />}
       onDelete={(name, close) => <DeleteDialog name={name} onClose={close} />}
-    />
+      extraAction={regionsLink}
+    >
+      {canManage && edited !== undefined && (
+        <RegionsDialog tenant={edited} onClose={() => change({ do: undefined, row: undefined })} />
+      )}
+    </ManagedList>
   );
 }
 
@@ -64,19 +96,31 @@ const COLUMNS: Column<Tenant>[] = [
       </Link>
     ),
   },
+  { id: 'regions', header: 'Stored in', cell: ({ regions }) => describeRegions(regions) },
 ];
 
 function CreateDialog({ onClose }: { onClose: () => void }) {
   const [name, setName] = useState('');
+  const [regions, setRegions] = useState<string[]>([]);
+  const [existingName, setExistingName] = useState<string>();
+  const create = useRpcMutation(AccessService.method.createTenant);
+  const restrict = useRpcMutation(AccessService.method.setTenantRegions);
   const isReady = name !== '' && nameError(name) === undefined;
+  const submit = () =>
+    create.run({ name }, ({ created }) => {
+      if (regions.length === 0) onClose();
+      else if (created) restrict.run({ name, regions }, onClose);
+      // Changing the regions of an existing tenant can erase data, so it needs a confirmation.
+      else setExistingName(name);
+    });
   return (
-    <ActionDialog
+    <FormDialog
       title="Create tenant"
       verb="Create"
-      command={isReady ? ['tenant', 'create', name] : undefined}
+      command={isReady ? ['tenant', 'create', name, ...regionsArgs([], regions)] : undefined}
       isReady={isReady}
-      method={AccessService.method.createTenant}
-      request={{ name }}
+      mutation={{ isBusy: create.isBusy || restrict.isBusy, apiError: create.apiError ?? restrict.apiError }}
+      onSubmit={submit}
       onClose={onClose}
     >
       <TextField
@@ -88,6 +132,40 @@ function CreateDialog({ onClose }: { onClose: () => void }) {
         value={name}
         onChange={setName}
       />
+      <RegionsField hint={REGIONS_HINT} value={regions} onChange={setRegions} />
+      {(existingName === name || restrict.apiError !== undefined) && (
+        <p className="wrong" role="status">
+          The tenant exists, but these regions were not applied. Use “Regions…” in the list to restrict it.
+        </p>
+      )}
+    </FormDialog>
+  );
+}
+
+function RegionsDialog({
+  tenant: { name, regions: current },
+  onClose,
+}: {
+  tenant: Tenant;
+  onClose: () => void;
+}) {
+  const [regions, setRegions] = useState(activeRegions(current));
+  const args = regionsArgs(activeRegions(current), regions);
+  // A tenant that is restricted for the first time has no data to erase.
+  const erasedRegions = removedRegions(current, regions, []);
+  return (
+    <ActionDialog
+      title={`Regions of tenant ${name}`}
+      verb="Save"
+      command={args.length > 0 ? ['tenant', 'update', name, ...args] : undefined}
+      isReady={args.length > 0}
+      confirm={erasedRegions.length > 0 ? name : undefined}
+      method={AccessService.method.setTenantRegions}
+      request={{ name, regions }}
+      onClose={onClose}
+    >
+      <RegionsField hint={REGIONS_HINT} current={current} value={regions} onChange={setRegions} />
+      <ErasureWarning regions={erasedRegions} />
     </ActionDialog>
   );
 }

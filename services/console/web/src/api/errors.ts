@@ -65,6 +65,14 @@ export function needsLogin(error: unknown): boolean {
   return error instanceof ConnectError && error.code === Code.Unauthenticated;
 }
 
+/** Whether the node's region does not store the stream or tenant, because it is restricted to other regions. */
+export function isRestrictedElsewhere(error: unknown): boolean {
+  return (
+    error instanceof ConnectError &&
+    error.findDetails(ErrorInfoSchema)[0]?.metadata.allowed_regions !== undefined
+  );
+}
+
 /** Whether a retry would fail again and only add noise to the audit stream. */
 export function isPermanentError(error: unknown): boolean {
   return (

@@ -5,7 +5,7 @@ import { type UseQueryResult, useQueries } from '@tanstack/react-query';
 import { useCallback, useMemo } from 'react';
 import { useBackend } from '../api/backend';
 import type { CallOptions } from '../api/calls';
-import { type ApiError, isPermanentError, toApiError } from '../api/errors';
+import { type ApiError, isPermanentError, isRestrictedElsewhere, toApiError } from '../api/errors';
 import { useSession } from '../api/session';
 import { type RegionNodes, regionNodes } from './region-nodes';
 import { useTopology } from './use-topology';
@@ -50,7 +50,7 @@ export function useEachRegion<T>(
     () => (topology.data === undefined ? [] : regionNodes(topology.data)),
     [topology.data],
   );
-  const gathered = useCallback((results: UseQueryResult<T>[]) => gather(regions, results), [regions]);
+  const gathered = useCallback((results: UseQueryResult<T | null>[]) => gather(regions, results), [regions]);
   const results = useQueries({
     queries: regions.map((of) => ({
       queryKey: ['each region', ...key, of.region],
@@ -64,18 +64,19 @@ export function useEachRegion<T>(
   return topology.data === undefined ? { ...results, apiError: topology.apiError } : results;
 }
 
-/** Tries a region's nodes in order until one responds. */
+/** Tries a region's nodes in order until one responds. Returns `null` if the region does not store the stream. */
 async function firstResponse<T>(
   transport: Transport,
   { region, nodes }: RegionNodes,
   request: NodeRequest<T>,
   signal: AbortSignal,
-): Promise<T> {
+): Promise<T | null> {
   let lastError: unknown = new Error(`region ${region} has no known nodes`);
   for (const node of nodes) {
     try {
       return await request(transport, { node, signal, timeoutMs: TIMEOUT_MS });
     } catch (error) {
+      if (isRestrictedElsewhere(error)) return null;
       if (signal.aborted || isPermanentError(error)) throw error;
       lastError = error;
     }
@@ -83,10 +84,13 @@ async function firstResponse<T>(
   throw lastError;
 }
 
-function gather<T>(regions: readonly RegionNodes[], results: readonly UseQueryResult<T>[]): RegionResults<T> {
+function gather<T>(
+  regions: readonly RegionNodes[],
+  results: readonly UseQueryResult<T | null>[],
+): RegionResults<T> {
   const responses = regions.flatMap(({ region }, index) => {
     const data = results[index]?.data;
-    return data === undefined ? [] : [{ region, data }];
+    return data == null ? [] : [{ region, data }];
   });
   const lastError = results.find(({ error }) => error !== null)?.error;
   return {

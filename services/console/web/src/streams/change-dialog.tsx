@@ -1,6 +1,7 @@
+import { create } from '@bufbuild/protobuf';
 import { useState } from 'react';
 import { useRpcMutation } from '../api/calls';
-import { type Stream, StreamService } from '../gen/meridian/v1/streams_pb';
+import { type Stream, StreamRegionsSchema, StreamService } from '../gen/meridian/v1/streams_pb';
 import { formatLocalDate } from '../text/timestamps';
 import { ErrorAlert } from '../ui/error-alert';
 import { FormDialog } from '../ui/form-dialog';
@@ -8,6 +9,8 @@ import { LabelsField } from './labels-field';
 import { minRegionsError, minRegionsText, parseMinRegions } from './min-regions';
 import { MinRegionsField } from './min-regions-field';
 import { PartitionsField } from './partitions-field';
+import { type Placement, placementArgs, placementOf, removedRegions } from './placement';
+import { ErasureWarning, PlacementFields, useSelectableRegions } from './placement-fields';
 import { overrideArgs, overrideForms, parseOverrides, reducesAnyRetention } from './region-retention';
 import { RegionRetentionFields } from './region-retention-fields';
 import { ageError, ageText, parseRetention, retentionArgs, sizeError, sizeText } from './retention';
@@ -27,6 +30,8 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
   const [size, setSize] = useState(sizeText(before.settings?.retentionBytes));
   const [overrides, setOverrides] = useState(overrideForms(before.settings?.regionRetention));
   const [regions, setRegions] = useState(minRegionsText(before.settings?.minRegions));
+  const [placement, setPlacement] = useState<Placement>(placementOf(before.settings));
+  const erasedRegions = removedRegions(before.regions, placement.regions, useSelectableRegions());
   const { settings, name } = before;
   const regionRetention = parseOverrides(overrides);
   const isRetentionValid =
@@ -60,6 +65,7 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
     setSize(sizeText(stream.settings?.retentionBytes));
     setOverrides(overrideForms(stream.settings?.regionRetention));
     setRegions(minRegionsText(stream.settings?.minRegions));
+    setPlacement(placementOf(stream.settings));
     update.reset();
   };
   const isReady =
@@ -68,7 +74,10 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
     isRetentionValid &&
     minRegionsError(regions) === undefined;
   const guarantees = { ...retention, minRegions: parseMinRegions(regions) };
-  const args = isReady ? updateArgs(name.stream, settings, partitions, parsedLabels, guarantees) : [];
+  const placementOptions = placementArgs(placementOf(settings), placement);
+  const args = isReady
+    ? [...updateArgs(name.stream, settings, partitions, parsedLabels, guarantees), ...placementOptions]
+    : [];
   const isQuerying = isRetentionReduced && !losses.isSettled;
   const lost = isRetentionReduced && !isQuerying ? formatDeletions(losses) : undefined;
   const isChanged = args.length > 3;
@@ -78,7 +87,7 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
       verb="Save"
       command={isChanged ? [...args, ...tenantArgs] : undefined}
       isReady={isReady && isChanged && !hasConflict && !isQuerying}
-      confirm={isQuerying || lost !== undefined ? name.stream : undefined}
+      confirm={isQuerying || lost !== undefined || erasedRegions.length > 0 ? name.stream : undefined}
       mutation={update}
       onSubmit={() => {
         if (typeof parsedLabels === 'string') return;
@@ -87,6 +96,10 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
           partitions: Number(partitions),
           labels: { ...parsedLabels },
           ...guarantees,
+          ...(placementOptions.length > 0 && {
+            regions: create(StreamRegionsSchema, { names: [...placement.regions] }),
+            priority: placement.priority,
+          }),
         };
         const request = { stream: name, settings: changed, hasRegionRetention: true, hasMinRegions: true };
         update.run({ ...request, expectedVersion: before.version }, onClose);
@@ -124,6 +137,10 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
       )}
       {isRetentionReduced && <ErrorAlert apiError={losses.apiError} />}
       <MinRegionsField value={regions} onChange={setRegions} />
+      {before.shards !== undefined && (
+        <PlacementFields current={before.regions} value={placement} onChange={setPlacement} />
+      )}
+      <ErasureWarning regions={erasedRegions} />
       <LabelsField value={labels} onChange={setLabels} />
     </FormDialog>
   );

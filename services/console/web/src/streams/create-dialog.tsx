@@ -10,6 +10,8 @@ import { LabelsField } from './labels-field';
 import { minRegionsError, parseMinRegions } from './min-regions';
 import { MinRegionsField } from './min-regions-field';
 import { PartitionsField } from './partitions-field';
+import { DEFAULT_PLACEMENT, placementArgs } from './placement';
+import { PlacementFields } from './placement-fields';
 import { ageError, parseRetention, sizeError } from './retention';
 import { RetentionFields } from './retention-fields';
 import { createArgs, nameError, parseLabels, partitionsError } from './settings';
@@ -35,6 +37,8 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
   const [age, setAge] = useState('');
   const [size, setSize] = useState('');
   const [regions, setRegions] = useState('');
+  const [placement, setPlacement] = useState(DEFAULT_PLACEMENT);
+  const placementOptions = placementArgs(DEFAULT_PLACEMENT, placement);
   const [created, setCreated] = useState<CreateStreamResponse>();
   const tenantArgs = useTenantArgs(tenant);
   const parsedLabels = parseLabels(labels);
@@ -71,13 +75,23 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
       title="Create stream"
       verb="Create"
       command={
-        isReady ? [...createArgs(name, partitions, parsedLabels, guarantees), ...tenantArgs] : undefined
+        isReady
+          ? [...createArgs(name, partitions, parsedLabels, guarantees), ...placementOptions, ...tenantArgs]
+          : undefined
       }
       isReady={isReady}
       mutation={create}
       onSubmit={() => {
         if (typeof parsedLabels === 'string') return;
-        const settings = { partitions: Number(partitions), labels: { ...parsedLabels }, ...guarantees };
+        const settings = {
+          partitions: Number(partitions),
+          labels: { ...parsedLabels },
+          ...guarantees,
+          ...(placementOptions.length > 0 && {
+            regions: { names: [...placement.regions] },
+            priority: placement.priority,
+          }),
+        };
         create.run(
           { stream: { tenant, stream: name }, settings, timeoutMs: PROPAGATION_TIMEOUT_MS },
           (response) => {
@@ -100,6 +114,7 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
       <PartitionsField value={partitions} onChange={setPartitions} />
       <RetentionFields age={age} onAge={setAge} size={size} onSize={setSize} />
       <MinRegionsField value={regions} onChange={setRegions} />
+      <PlacementFields value={placement} onChange={setPlacement} />
       <LabelsField value={labels} onChange={setLabels} />
     </FormDialog>
   );

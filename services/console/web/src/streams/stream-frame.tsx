@@ -2,6 +2,8 @@ import { Link } from '@tanstack/react-router';
 import type { ReactNode } from 'react';
 import { type QueryResult, useRpcQuery } from '../api/calls';
 import { useHasPermission } from '../api/permissions';
+import { formatList } from '../cluster/node-names';
+import { useTopology } from '../cluster/use-topology';
 import { type GetStreamResponse, type Stream, StreamService } from '../gen/meridian/v1/streams_pb';
 import { Page } from '../ui/page';
 import { StaleDataNotice } from '../ui/stale-data-notice';
@@ -9,6 +11,7 @@ import { ChangeDialog } from './change-dialog';
 import { DeleteDialog } from './delete-dialog';
 import { PublishDialog } from './events/publish-dialog';
 import type { StreamRef } from './events/subscription';
+import { activeRegions, isStoredIn } from './placement';
 import type { StreamAction } from './search';
 import { SYSTEM_TENANT } from './tenants';
 import { TrimDialog } from './trim/trim-dialog';
@@ -20,7 +23,8 @@ interface StreamFrameProps {
   /** The open dialog. */
   action: StreamAction | undefined;
   onAction: (action: StreamAction | undefined) => void;
-  children: (stream: Stream) => ReactNode;
+  /** Renders the page. It must not request events, lanes or groups unless `isStoredHere` is set. */
+  children: (stream: Stream, isStoredHere: boolean) => ReactNode;
 }
 
 /** The heading, actions and tabs shared by the pages of a stream. */
@@ -30,10 +34,12 @@ export function StreamFrame({ source, action, onAction, children }: StreamFrameP
   const stream = query.data?.stream;
   const resource = `${tenant}/${name}`;
   const isUserTenant = tenant !== SYSTEM_TENANT;
+  const region = useTopology().data?.region;
+  const isStoredHere = isStoredIn(stream?.regions ?? [], region ?? '');
   const allowed: Record<StreamAction, boolean> = {
-    publish: useHasPermission('publish', resource) && isUserTenant,
+    publish: useHasPermission('publish', resource) && isUserTenant && isStoredHere,
     change: useHasPermission('manage-streams', resource) && isUserTenant,
-    trim: useHasPermission('manage-streams', resource) && isUserTenant,
+    trim: useHasPermission('manage-streams', resource) && isUserTenant && isStoredHere,
     delete: useHasPermission('manage-streams', resource) && isUserTenant,
   };
   const canConsume = useHasPermission('consume', resource);
@@ -76,7 +82,15 @@ export function StreamFrame({ source, action, onAction, children }: StreamFrameP
         </Link>
       </nav>
       <StaleDataNotice query={query} />
-      {stream !== undefined ? children(stream) : query.isLoading && <p role="status">Loading…</p>}
+      {stream !== undefined && region !== undefined && !isStoredHere && (
+        <p className="notice" role="status">
+          This stream is stored only in {formatList(activeRegions(stream.regions))}, and this console runs in{' '}
+          {region}. To publish, read or trim events, or to manage groups, open the console of a node there.
+        </p>
+      )}
+      {stream !== undefined
+        ? children(stream, isStoredHere)
+        : query.isLoading && <p role="status">Loading…</p>}
       {stream !== undefined && action === 'publish' && allowed.publish && (
         <PublishDialog stream={stream} onClose={close} />
       )}

@@ -16,6 +16,7 @@ import { escapeInvisible } from './events/text';
 import { GapsPanel } from './gaps/gaps-panel';
 import { describeMinRegions } from './min-regions';
 import { type Origins, useOrigins } from './origins';
+import { describeRegions, priorityName } from './placement';
 import { rate, rates, type SizeSample, sampleSizes } from './publish-rate';
 import { formatRetention } from './retention';
 import { RetentionPanel } from './retention-status/retention-panel';
@@ -37,29 +38,33 @@ export function StreamPage() {
       action={action}
       onAction={(to) => void navigate({ search: (before) => ({ ...before, do: to }) })}
     >
-      {(stream) => (
+      {(stream, isStoredHere) => (
         <>
           <Settings stream={stream} />
           <GapsPanel source={source} />
           <RetentionPanel source={source} />
-          <Sizes
-            key={`${source.tenant}/${source.stream}`}
-            source={source}
-            partitions={stream.settings?.partitions ?? 0}
-          />
+          {isStoredHere && (
+            <Sizes
+              key={`${source.tenant}/${source.stream}`}
+              source={source}
+              partitions={stream.settings?.partitions ?? 0}
+            />
+          )}
         </>
       )}
     </StreamFrame>
   );
 }
 
-function Settings({ stream: { id, name, settings, createdAtMs, version } }: { stream: Stream }) {
+function Settings({ stream: { id, name, settings, regions, createdAtMs, version } }: { stream: Stream }) {
   const labels = Object.entries(settings?.labels ?? {});
   return (
     <Panel title="Settings">
       <DescriptionList
         rows={[
           ['Partitions', formatCount(settings?.partitions ?? 0)],
+          ['Stored in', describeRegions(regions)],
+          ['Replication priority', priorityName(settings?.priority ?? 0)],
           ['Retention', formatRetention(settings ?? {})],
           ...Object.entries(settings?.regionRetention ?? {}).map(
             ([region, own]) => [`Retention in ${region}`, formatRetention(own, true)] as const,

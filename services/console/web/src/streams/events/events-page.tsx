@@ -49,8 +49,8 @@ export function EventsPage() {
       action={action}
       onAction={(to) => void navigate({ search: (before) => ({ ...before, do: to }) })}
     >
-      {() =>
-        origins === undefined ? (
+      {(_, isStoredHere) =>
+        !isStoredHere ? null : origins === undefined ? (
           <p role="status">Loading…</p>
         ) : (
           // A new start position needs a new subscription, so remount the panel.

@@ -38,31 +38,33 @@ export function GroupsPage() {
       action={parseStream({ do: action }).do}
       onAction={(to) => void navigate({ search: (before) => ({ ...before, do: to }) })}
     >
-      {() => (
-        <>
-          <GroupsPanel source={source} onShow={show} onCreate={mutation} />
-          {group !== undefined && (
-            <GroupPanel
-              key={group}
-              source={source}
-              name={group}
-              action={groupAction(action)}
-              onAction={mutation}
-              event={event}
-              onEvent={(to) =>
-                void navigate({ search: (before) => ({ ...before, event: to }), replace: true })
-              }
-              onClose={() => show(undefined)}
-            />
-          )}
-          {action === 'create-group' && (
-            <CreateGroupDialog source={source} onCreated={show} onClose={() => mutation(undefined)} />
-          )}
-          {action === 'create-queue' && (
-            <CreateQueue source={source} onCreated={show} onClose={() => mutation(undefined)} />
-          )}
-        </>
-      )}
+      {(_, isStoredHere) =>
+        isStoredHere && (
+          <>
+            <GroupsPanel source={source} onShow={show} onCreate={mutation} />
+            {group !== undefined && (
+              <GroupPanel
+                key={group}
+                source={source}
+                name={group}
+                action={groupAction(action)}
+                onAction={mutation}
+                event={event}
+                onEvent={(to) =>
+                  void navigate({ search: (before) => ({ ...before, event: to }), replace: true })
+                }
+                onClose={() => show(undefined)}
+              />
+            )}
+            {action === 'create-group' && (
+              <CreateGroupDialog source={source} onCreated={show} onClose={() => mutation(undefined)} />
+            )}
+            {action === 'create-queue' && (
+              <CreateQueue source={source} onCreated={show} onClose={() => mutation(undefined)} />
+            )}
+          </>
+        )
+      }
     </StreamFrame>
   );
 }

@@ -1,6 +1,7 @@
 import { getRouteApi } from '@tanstack/react-router';
 import { useMemo } from 'react';
 import { useTopology } from '../../cluster/use-topology';
+import type { Stream } from '../../gen/meridian/v1/streams_pb';
 import { formatBytes, formatCount, formatPercent, pluralise } from '../../text/format';
 import { CommandLine } from '../../ui/command-line';
 import { CopyButton } from '../../ui/copy-button';
@@ -28,14 +29,16 @@ export function VerificationPage() {
   const navigate = route.useNavigate();
   return (
     <StreamFrame source={source} action={action} onAction={(to) => void navigate({ search: { do: to } })}>
-      {() => <VerificationPanel key={`${source.tenant}/${source.stream}`} source={source} />}
+      {(stream) => (
+        <VerificationPanel key={`${source.tenant}/${source.stream}`} source={source} stream={stream} />
+      )}
     </StreamFrame>
   );
 }
 
-function VerificationPanel({ source }: { source: StreamRef }) {
+function VerificationPanel({ source, stream }: { source: StreamRef; stream: Stream }) {
   const topology = useTopology();
-  const { verification, start, stop } = useVerification(source, topology.data);
+  const { verification, start, stop } = useVerification(source, stream, topology.data);
   const tenantArgs = useTenantArgs(source.tenant);
   const isRunning = verification.status === 'running';
   return (
@@ -58,6 +61,12 @@ function VerificationPanel({ source }: { source: StreamRef }) {
       <CommandLine words={['verify', source.stream, ...tenantArgs]} />
       <StaleDataNotice query={topology} />
       {verification.status === 'running' && <VerificationProgress progress={verification.progress} />}
+      {verification.status === 'done' &&
+        verification.excluded.map(({ tone, text }) => (
+          <p key={text}>
+            <StatusBadge tone={tone}>{text}</StatusBadge>
+          </p>
+        ))}
       {verification.status === 'done' && <Result report={verification.report} atMs={verification.atMs} />}
     </Panel>
   );

@@ -1,0 +1,41 @@
+import { expect, test } from 'vitest';
+import { StreamPriority, StreamRegion_State } from '../gen/meridian/v1/streams_pb';
+import {
+  DEFAULT_PLACEMENT,
+  describeRegions,
+  isStoredIn,
+  placementArgs,
+  placementOf,
+  removedRegions,
+} from './placement';
+
+const REGIONS = [
+  { name: 'eu', state: StreamRegion_State.ACTIVE },
+  { name: 'uk', state: StreamRegion_State.DRAINING },
+  { name: 'ch', state: StreamRegion_State.ERASED },
+];
+
+test('a region serves a stream until it starts to erase it', () => {
+  expect(['eu', 'uk', 'ch', 'us'].map((name) => isStoredIn(REGIONS, name))).toEqual([
+    true,
+    true,
+    false,
+    false,
+  ]);
+  expect([isStoredIn([], 'us'), describeRegions([])]).toEqual([true, 'all regions']);
+  expect(describeRegions(REGIONS)).toMatch(/^eu, uk \(leaving.*, ch \(removed: copy erased\)$/);
+});
+
+test('finds the regions that a change erases', () => {
+  expect(removedRegions(REGIONS, ['us'], ['us', 'eu', 'uk'])).toEqual(['eu']);
+  expect(removedRegions([], ['us'], ['us', 'eu'])).toEqual(['eu']);
+  expect(removedRegions(REGIONS, [], ['us', 'eu'])).toEqual([]);
+});
+
+test('the CLI options name only changed settings', () => {
+  const restricted = { regions: ['uk', 'eu'], priority: StreamPriority.HIGH };
+  expect(placementArgs(DEFAULT_PLACEMENT, restricted)).toEqual(['--regions', 'eu,uk', '--priority', 'high']);
+  expect(placementArgs(restricted, { ...restricted, regions: ['eu', 'uk'] })).toEqual([]);
+  expect(placementArgs(restricted, DEFAULT_PLACEMENT)).toEqual(['--all-regions', '--priority', 'normal']);
+  expect(placementOf({ priority: StreamPriority.UNSPECIFIED })).toEqual(DEFAULT_PLACEMENT);
+});

@@ -1,0 +1,70 @@
+// Describes the regions and priority of a stream or tenant, and builds the CLI options that set them.
+
+import { StreamPriority, type StreamRegion, StreamRegion_State } from '../gen/meridian/v1/streams_pb';
+
+type Regions = readonly Pick<StreamRegion, 'name' | 'state'>[];
+
+/** The values of a form. No regions means no restriction. */
+export interface Placement {
+  regions: readonly string[];
+  priority: StreamPriority;
+}
+
+export const DEFAULT_PLACEMENT: Placement = { regions: [], priority: StreamPriority.NORMAL };
+
+export function placementOf(settings?: {
+  regions?: { names: string[] } | undefined;
+  priority: StreamPriority;
+}) {
+  return { regions: settings?.regions?.names ?? [], priority: settings?.priority || StreamPriority.NORMAL };
+}
+
+export function priorityName(priority: StreamPriority): string {
+  return StreamPriority[priority || StreamPriority.NORMAL].toLowerCase();
+}
+
+/** Returns the names of the regions in one of `states`. */
+export function regionsIn(regions: Regions, ...states: StreamRegion_State[]): string[] {
+  return regions.filter(({ state }) => states.includes(state)).map(({ name }) => name);
+}
+
+export function activeRegions(regions: Regions): string[] {
+  return regionsIn(regions, StreamRegion_State.ACTIVE);
+}
+
+/** Whether `region` serves the events. */
+export function isStoredIn(regions: Regions, region: string): boolean {
+  const storing = regionsIn(regions, StreamRegion_State.ACTIVE, StreamRegion_State.DRAINING);
+  return regions.length === 0 || storing.includes(region);
+}
+
+const STATE_NOTES: Partial<Record<StreamRegion_State, string>> = {
+  [StreamRegion_State.DRAINING]: ' (leaving: waiting until the other regions have its events)',
+  [StreamRegion_State.ERASING]: ' (removed: erasing its copy)',
+  [StreamRegion_State.ERASED]: ' (removed: copy erased)',
+};
+
+export function describeRegions(regions: Regions): string {
+  if (regions.length === 0) return 'all regions';
+  return regions.map(({ name, state }) => name + (STATE_NOTES[state] ?? '')).join(', ');
+}
+
+/** Returns the regions that erase their copy if `requested` replaces `current`. `all` lists the cluster's regions. */
+export function removedRegions(
+  current: Regions,
+  requested: readonly string[],
+  all: readonly string[],
+): string[] {
+  if (requested.length === 0) return [];
+  return (current.length === 0 ? all : activeRegions(current)).filter((name) => !requested.includes(name));
+}
+
+/** Returns the options for the settings that differ. */
+export function placementArgs(before: Placement, after: Placement): string[] {
+  const list = ({ regions }: Placement) => [...regions].sort().join(',');
+  const regions = after.regions.length === 0 ? ['--all-regions'] : ['--regions', list(after)];
+  return [
+    ...(list(before) === list(after) ? [] : regions),
+    ...(before.priority === after.priority ? [] : ['--priority', priorityName(after.priority)]),
+  ];
+}

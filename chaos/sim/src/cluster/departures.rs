@@ -90,6 +90,10 @@ fn finish_leaving_stream(cluster: &mut SimCluster, region: usize) -> Option<()> 
     shards.retain(|shard| stream_shards.contains(shard.no));
     let finish = ShardSetChange::FinishDraining { set, region: region_id(region), version };
     cluster.commit_catalog_change(Change::ShardSets(finish))?;
+    if cluster.catalog.state.may_store(region_id(region), set) {
+        cluster.coverage.record_hit("departure: the catalog keeps a stream's last copy");
+        return None;
+    }
     cluster.trace.write_line(cluster.now_us, format_args!("region {region} has left the stream"));
     cluster.coverage.record_hit("departure: a drained region leaves the stream");
     cluster.checkers.residency.record_left(region, cluster.catalog.log.len());

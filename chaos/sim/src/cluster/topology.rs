@@ -3,7 +3,7 @@
 use meridian_metadata::catalog::{Membership, RegionState};
 use meridian_types::ShardNo;
 
-use super::catalog_rows::{region_id, region_index};
+use super::catalog_rows::region_index;
 use super::{Event, SimCluster, departures, link_controls, regions, relays, stream_regions};
 use crate::topology::TopologyChange;
 
@@ -45,21 +45,26 @@ pub(super) fn advance_changes(cluster: &mut SimCluster) {
     cluster.schedule_after(ADVANCE_INTERVAL_US, Event::AdvanceTopology);
     regions::activate_joining_regions(cluster);
     departures::advance_departures(cluster);
+    if cluster.faults_stopped && writable_regions(cluster).is_empty() {
+        stream_regions::add_region(cluster);
+    }
     move_producers(cluster);
     if !cluster.faults_stopped && cluster.percent_chance(15) {
         relays::fetch_as_rogue_mirror(cluster);
     }
 }
 
+/// Returns the regions that accept the clients' batches. If there is none, the operator must add one to the stream.
+fn writable_regions(cluster: &SimCluster) -> Vec<usize> {
+    let mut regions = stream_regions::regions_with(cluster, Some(Membership::Active));
+    regions.retain(|region| !cluster.is_leaving(*region));
+    regions
+}
+
 /// Moves producers out of regions that reject their batches, as a failover publisher does. A producer may stay for a
 /// while, and now and then one moves without need, so that added regions have producers too.
 fn move_producers(cluster: &mut SimCluster) {
-    let (catalog, shard_no) = (&cluster.catalog.state, ShardNo(cluster.stream_shards.first));
-    let mut writable_regions = cluster.live_regions();
-    writable_regions.retain(|region| {
-        !cluster.is_leaving(*region)
-            && catalog.membership(region_id(*region), shard_no) == Some(Membership::Active)
-    });
+    let writable_regions = writable_regions(cluster);
     for producer in 0..cluster.swarm_config.producer_count {
         let must_move = !writable_regions.contains(&cluster.clients.region_of(producer));
         let move_percent = if must_move { 15 } else { u32::from(!cluster.faults_stopped) };

@@ -78,13 +78,22 @@ pub fn check_drained(
         let end = ends.entry(shard).or_default();
         *end = log.end.max(*end);
     }
-    for other in catalog.active_regions().filter(|row| row.id != region && nodes_of(row.id).next().is_some())
-    {
+    let others =
+        || catalog.active_regions().filter(|row| row.id != region && nodes_of(row.id).next().is_some());
+    let is_member =
+        |id: RegionId, shard: &ShardId| catalog.membership(id, shard.no) == Some(Membership::Active);
+    // A stream's regions can change after the removal has begun.
+    if ends.iter().any(|(shard, end)| *end > Seq::ZERO && !others().any(|row| is_member(row.id, shard))) {
+        return Err(format!(
+            "another active region to be added to the streams and tenants that only region {} stores",
+            name(region)
+        ));
+    }
+    for other in others() {
         let responses: Vec<&NodeLogs> = nodes_of(other.id).filter_map(|node| reports.get(&node)).collect();
         let is_missing = |(shard, end): &(&ShardId, &Seq)| {
             let logs = responses.iter().filter_map(|report| report.shards.get(*shard));
-            catalog.membership(other.id, shard.no) == Some(Membership::Active)
-                && logs.map(|log| log.durable).max().unwrap_or_default() < **end
+            is_member(other.id, shard) && logs.map(|log| log.durable).max().unwrap_or_default() < **end
         };
         let missing_count = ends.iter().filter(is_missing).count();
         if missing_count == 0 {

@@ -172,3 +172,14 @@ fn drain_waits_for_every_node_transaction_and_frame() {
         );
     }
 }
+
+#[test]
+fn drain_waits_while_no_other_region_stores_a_shard() {
+    let only_eu = StreamSettings { regions: [RegionName::new("r2").unwrap()].into(), ..settings(1) };
+    let catalog = catalog_with(&[1, 2], only_eu);
+    let shard = ShardId { no: ShardNo(1024), ..shard(EU) };
+    let log = ShardLog { end: Seq(5), ..ShardLog::default() };
+    let reports = [(NodeId(2), NodeLogs { revision: 0, shards: [(shard, log)].into() })].into();
+    let waiting_for = check_drained(&catalog, EU, 0, &reports, |_| true).unwrap_err();
+    assert!(waiting_for.contains("that only region r2 stores"), "{waiting_for}");
+}

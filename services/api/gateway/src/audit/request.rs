@@ -505,7 +505,8 @@ mod tests {
         const NO_OP_EXEMPT_METHODS: [&str; 5] =
             ["CreateApiKey", "DeleteStream", "CreateGroup", "DeleteGroup", "PutQueue"];
         for call in CALLS.iter().filter(|call| call.is_change) {
-            let verbs = ["Create", "Delete", "Revoke", "Put", "Start", "Seal", "SetHome", "SetShardCount"];
+            let verbs =
+                ["Create", "Delete", "Revoke", "Put", "Start", "Seal", "SetHome", "SetShardCount", "UpdateLink"];
             let has_mutating_verb = verbs.iter().any(|verb| call.method().starts_with(verb));
             // An empty response decodes with every flag false, which means "nothing changed" only for methods that
             // create or delete.

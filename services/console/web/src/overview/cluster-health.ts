@@ -13,11 +13,21 @@ import {
 import { pluralise } from '../text/format';
 import type { Tone } from '../ui/status-badge';
 
-/** Lists the most severe problems first. `missing` names the regions that missed events. */
+/**
+ * Lists the most severe problems first. `missing` names the regions that missed events. The regions in `joining` may
+ * not have started yet, and nothing depends on them, so they do not count as problems.
+ */
 export function clusterHealth(
-  overview: GetWorldResponse,
+  cluster: GetWorldResponse,
   missing: readonly string[] = [],
+  joining: readonly string[] = [],
 ): { tone: Tone; text: string } {
+  const overview = {
+    regions: cluster.regions.filter(({ name }) => !joining.includes(name)),
+    links: cluster.links.filter(
+      ({ origin, region }) => !joining.includes(origin) && !joining.includes(region),
+    ),
+  };
   const unreachable = overview.regions.filter(isUnreachable);
   const silentNames = new Set(unreachable.map(({ name }) => name));
   const full = overview.regions.flatMap((region) => region.nodes).filter(({ usage }) => isFullSoon(usage));
@@ -32,12 +42,15 @@ export function clusterHealth(
     unreachable.length > 0 && `${names(unreachable)} ${unreachable.length === 1 ? 'is' : 'are'} unreachable`,
     stopped.length > 0 && `replication to and from ${names(stopped)} has stopped`,
     dead.length > 0 && `${pluralise(dead.length, 'node')} dead`,
+    ...cluster.witnesses.map(({ region, live }) => live === false && `witness ${region} is unreachable`),
     full.length > 0 && `${pluralise(full.length, 'disk')} will be full within a day`,
     missing.length > 0 && `${missing.join(', ')} ${missing.length === 1 ? 'has' : 'have'} missed events`,
     broken.length > 0 &&
       `${pluralise(broken.length, stopped.length > 0 ? 'other link' : 'link')} not replicating`,
   ].filter((fault) => fault !== false);
   if (problems.length > 0) return { tone: 'bad', text: problems.join(', ') };
+  if (joining.length > 0)
+    return { tone: 'busy', text: `${joining.join(', ')} ${joining.length === 1 ? 'is' : 'are'} joining` };
   const busy = links('busy').length + links('unknown').length;
   if (busy > 0)
     return { tone: 'busy', text: `${pluralise(busy, 'link', 'links')} catching up or connecting` };

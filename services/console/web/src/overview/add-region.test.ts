@@ -1,0 +1,57 @@
+import { create } from '@bufbuild/protobuf';
+import { expect, test } from 'vitest';
+import { GetWorldResponseSchema, RegionState } from '../gen/meridian/v1/cluster_pb';
+import { RegionStatusSchema } from '../gen/meridian/v1/topology_pb';
+import { foundersError, planRegion, type RegionForm } from './add-region';
+import { clusterHealth } from './cluster-health';
+import { joinProgress } from './join-progress';
+
+const FORM: RegionForm = { name: 'eu', founders: '4, 5 6', isWitness: false, from: undefined };
+
+test('builds the request and the command', () => {
+  const plan = planRegion({ ...FORM, from: '1970-01-01T00:00:05Z' });
+  expect(plan?.request).toEqual({ name: 'eu', founders: [4, 5, 6], witness: false, historyFromMs: 5000n });
+  expect(plan?.command.join(' ')).toBe('region add eu --founders 4,5,6 --from 1970-01-01T00:00:05Z');
+});
+
+test('rejects invalid forms', () => {
+  for (const change of [
+    { name: '' },
+    { name: '-eu' },
+    { founders: '' },
+    { founders: '4,x' },
+    { founders: '4,4' },
+  ]) {
+    expect(planRegion({ ...FORM, ...change })).toBeUndefined();
+  }
+  expect(foundersError({ ...FORM, isWitness: true })).toBe('A witness has exactly one node.');
+});
+
+test('describes only joining regions', () => {
+  const progress = joinProgress([
+    create(RegionStatusSchema, { region: { name: 'us', state: RegionState.ACTIVE } }),
+    create(RegionStatusSchema, {
+      region: { name: 'eu', state: RegionState.JOINING },
+      waitingFor: 'the events of region us',
+      backlog: { bytes: 1536n },
+      caughtUpInMs: 120_000n,
+    }),
+  ]);
+  expect([...progress.values()]).toEqual([
+    'Region eu is joining. Waiting for the events of region us. 1.5 KiB left to copy. Estimated time left: 2 min.',
+  ]);
+});
+
+test('a joining region that has not started is no fault, but a witness that is down is', () => {
+  const regions = [
+    { name: 'us', ageMs: 0n },
+    { name: 'eu', unreachable: 'no nodes' },
+  ];
+  const overview = create(GetWorldResponseSchema, { regions });
+  expect(clusterHealth(overview, [], ['eu'])).toEqual({ tone: 'busy', text: 'eu is joining' });
+  const witnesses = [{ region: 'tie', live: false }];
+  expect(clusterHealth(create(GetWorldResponseSchema, { regions, witnesses }), [], ['eu'])).toEqual({
+    tone: 'bad',
+    text: 'witness tie is unreachable',
+  });
+});

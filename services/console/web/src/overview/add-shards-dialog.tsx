@@ -1,0 +1,38 @@
+import { useState } from 'react';
+import { TopologyService } from '../gen/meridian/v1/topology_pb';
+import { ActionDialog } from '../ui/action-dialog';
+import { TextField } from '../ui/text-field';
+
+const MAX_SHARDS = 1024;
+
+/** Spreads new streams over more shards. */
+export default function AddShardsDialog({ onClose }: { onClose: () => void }) {
+  const [text, setText] = useState('');
+  const shards = /^\d+$/.test(text) ? Number(text) : 0;
+  const isValid = shards >= 1 && shards <= MAX_SHARDS;
+  return (
+    <ActionDialog
+      title="Add shards"
+      verb="Add shards"
+      command={isValid ? ['shard', 'grow', String(shards)] : undefined}
+      isReady={isValid}
+      method={TopologyService.method.setShardCount}
+      request={{ shards }}
+      onClose={onClose}
+    >
+      <p>
+        More shards let more nodes and cores share a region’s writes. Only streams that are created from now
+        on use them. If you also plan to add nodes, add the nodes first.
+      </p>
+      <TextField
+        label="Shards for new streams"
+        hint="The total in each region. It can never be decreased."
+        error={isValid || text === '' ? undefined : 'Enter a whole number from 1 to 1,024.'}
+        inputMode="numeric"
+        hasInitialFocus
+        value={text}
+        onChange={(to) => setText(to.trim())}
+      />
+    </ActionDialog>
+  );
+}

@@ -1,17 +1,19 @@
 //! Compares a joining region's catch-up rate with that of a region that was down, and measures what the join does to
 //! the source's publish latency.
 //!
-//! Both regions copy the same backlog from the same node, while that node acknowledges a paced load.
+//! Each case has its own cluster, in which one node copies the backlog from one source, while that source acknowledges
+//! a paced load.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use meridian_sdk::{Event, PublisherOptions};
+use rustix::process::{Pid, setpriority_process};
 use tokio::time::{interval, sleep};
 
 use super::{DESTINATION, meridian, wait_until_stored};
 use crate::cluster::Cluster;
-use crate::error::BenchError;
+use crate::error::{BenchError, wrap_io_error};
 use crate::figures::{Figure, WorkloadScale};
 use crate::latency::Latencies;
 use crate::measure::BenchRunner;
@@ -26,10 +28,10 @@ const PACED_STREAM: &str = "paced";
 const BACKLOG_EVENTS: u64 = 1_000_000;
 const REPETITIONS: u64 = 3;
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(1);
-/// How long the latency is measured without any catch-up.
+/// How long the latency is measured once the new region has caught up.
 const QUIET_PERIOD: Duration = Duration::from_secs(4);
-/// Index of ap, the region that joins.
-const JOINING: usize = 2;
+/// Nice value of the destination's node. In a real cluster, that node does not take CPU time from the source.
+const DESTINATION_NICE: i32 = 10;
 
 /// Rates are in events per second, and latencies in microseconds.
 struct Trial {
@@ -56,7 +58,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
             target_bound: Some(TargetBound::AtLeast(0.8)),
         },
         Figure {
-            label: "ack p99 at the source during the join; without any catch-up".to_owned(),
+            label: "ack p99 at the source during the join; after the join".to_owned(),
             measured_text: median_ms(|trial| trial.join_p99),
             baseline_text: median_ms(|trial| trial.quiet_p99),
             checked_value: median_of(|trial| trial.join_p99 / trial.quiet_p99),
@@ -74,38 +76,57 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
 }
 
 async fn run_trial(bench: &BenchRunner<'_>, events: u64) -> Result<Trial, BenchError> {
-    let (system, topology) = (SystemUnderTest::Meridian(SecurityMode::Off), Topology::TwoRegions);
-    let (sites, dir) = (site::loopback_sites(topology), bench.dir.to_path_buf());
-    let mut cluster = Cluster::start(system, topology, &sites, bench.binaries, dir).await?;
-    cluster.create_stream(BACKLOG_STREAM).await?;
-    cluster.create_stream(PACED_STREAM).await?;
+    let cluster = start_cluster(bench, Topology::TwoRegions).await?;
     cluster.pause_mirroring()?;
     bench.fill_stream(&cluster, BACKLOG_STREAM, events).await?;
     meridian(&cluster).resume_second_region()?;
-    let (backlog_rate, backlog_p99) = measure_catch_up(meridian(&cluster), DESTINATION, events).await?;
-    bench.wait_until_idle(&cluster).await?;
-    let (quiet_p99, ()) = ack_p99_during(meridian(&cluster), sleep(QUIET_PERIOD)).await?;
-
-    cluster.as_meridian()?.add_region(bench.binaries.meridian_path(), &Site::loopback_sites("ap")).await?;
-    let (join_rate, join_p99) = measure_catch_up(meridian(&cluster), JOINING, events).await?;
+    let (backlog_rate, backlog_p99) = measure_catch_up(meridian(&cluster), events).await?;
     cluster.verify_convergence(BACKLOG_STREAM, events).await?;
+    cluster.shutdown().await?;
+
+    let mut cluster = start_cluster(bench, Topology::SingleNode).await?;
+    bench.fill_stream(&cluster, BACKLOG_STREAM, events).await?;
+    cluster.as_meridian()?.add_region(bench.binaries.meridian_path(), &Site::loopback_sites("eu")).await?;
+    let (join_rate, join_p99) = measure_catch_up(meridian(&cluster), events).await?;
+    cluster.verify_convergence(BACKLOG_STREAM, events).await?;
+    let (quiet_p99, ()) = ack_p99_during(meridian(&cluster), sleep(QUIET_PERIOD)).await?;
     cluster.shutdown().await?;
     Ok(Trial { backlog_rate, join_rate, quiet_p99, backlog_p99, join_p99 })
 }
 
-/// Returns the rate at which a region copies the backlog, from its first event on, and the source's ack p99 meanwhile.
-async fn measure_catch_up(
-    cluster: &MeridianCluster,
-    region: usize,
-    events: u64,
-) -> Result<(f64, f64), BenchError> {
-    let start_count = wait_until_stored(cluster, region, BACKLOG_STREAM, 1).await?;
+async fn start_cluster(bench: &BenchRunner<'_>, topology: Topology) -> Result<Cluster, BenchError> {
+    let (system, dir) = (SystemUnderTest::Meridian(SecurityMode::Off), bench.dir.to_path_buf());
+    let cluster =
+        Cluster::start(system, topology, &site::loopback_sites(topology), bench.binaries, dir).await?;
+    cluster.create_stream(BACKLOG_STREAM).await?;
+    cluster.create_stream(PACED_STREAM).await?;
+    Ok(cluster)
+}
+
+/// Lowers the CPU priority of a process. Linux has one priority per thread, which new threads inherit.
+fn lower_priority(pid: u32) -> Result<(), BenchError> {
+    let threads =
+        std::fs::read_dir(format!("/proc/{pid}/task")).map_err(wrap_io_error("list a node's threads"))?;
+    for thread in threads.flatten() {
+        if let Some(id) = thread.file_name().to_str().and_then(|id| Pid::from_raw(id.parse().ok()?)) {
+            // This fails only if the thread has just ended.
+            let _ = setpriority_process(Some(id), DESTINATION_NICE);
+        }
+    }
+    Ok(())
+}
+
+/// Returns the rate at which eu copies the backlog, from its first event on, and the source's ack p99 meanwhile.
+async fn measure_catch_up(cluster: &MeridianCluster, events: u64) -> Result<(f64, f64), BenchError> {
+    lower_priority(cluster.nodes()[DESTINATION].pid)?;
+    let start_count = wait_until_stored(cluster, DESTINATION, BACKLOG_STREAM, 1).await?;
     let started = Instant::now();
     if start_count > events / 2 {
         return Err(BenchError::other("the backlog was copied too quickly to measure; raise the scale"));
     }
-    let catch_up =
-        async { wait_until_stored(cluster, region, BACKLOG_STREAM, events).await.map(|_| started.elapsed()) };
+    let catch_up = async {
+        wait_until_stored(cluster, DESTINATION, BACKLOG_STREAM, events).await.map(|_| started.elapsed())
+    };
     let (p99, elapsed) = ack_p99_during(cluster, catch_up).await?;
     Ok(((events - start_count) as f64 / elapsed?.as_secs_f64(), p99))
 }

@@ -139,13 +139,13 @@ async fn wait_until_removed(client: &Client, name: &str) -> Result<v1::RegionRem
 async fn force(args: &Remove, client: &Client, request: v1::RemoveRegionRequest) -> Outcome {
     let name = &args.name;
     let mut removal = region_removal(&client.admin(), name, true).await?;
-    let mut last_report = None;
+    let mut estimate = None;
     if let Some(preview) = removal.losses.clone() {
         if !preview.unreachable_nodes.is_empty() {
-            last_report = last_at_risk(client, name).await;
+            estimate = estimate_lost_events(client, name).await;
         }
         if !args.json {
-            print_losses(name, &preview, last_report.as_ref())?;
+            print_losses(name, &preview, estimate)?;
         }
         if !args.dry_run {
             let may_lose_events = preview.events > 0 || !preview.unreachable_nodes.is_empty();
@@ -159,30 +159,29 @@ async fn force(args: &Remove, client: &Client, request: v1::RemoveRegionRequest)
             let losses = removal.losses.as_ref().filter(|losses| losses.events != preview.events);
             if let Some(losses) = losses.filter(|_| !args.json) {
                 output::print_line("The figures changed before the region stopped accepting publishes.")?;
-                print_losses(name, losses, last_report.as_ref())?;
+                print_losses(name, losses, estimate)?;
             }
         }
     }
     if args.json {
-        print_json(name, &removal, last_report.as_ref())?;
+        print_json(name, &removal, estimate)?;
     } else if removal.removed {
         print_removed(name, &removal);
     }
     Ok(Exit::Ok)
 }
 
-/// Returns the data at risk that the region last reported, and the age of that report.
-async fn last_at_risk(client: &Client, name: &str) -> Option<(v1::AtRisk, Duration)> {
+/// Estimates the events that only an unreachable region has. Its own last report is some seconds old, so also use the
+/// smallest backlog of its links, which follows the region's position until the connection breaks.
+async fn estimate_lost_events(client: &Client, name: &str) -> Option<u64> {
     let overview = client.admin().world(Duration::ZERO).await.ok()?;
-    let region = overview.regions.into_iter().find(|region| region.name == name)?;
-    Some((region.at_risk?, Duration::from_millis(region.age_ms?)))
+    let region = overview.regions.iter().find(|region| region.name == name)?;
+    let links = overview.links.iter().filter(|link| link.origin == name);
+    let backlog = links.filter_map(|link| Some(link.link.as_ref()?.backlog.as_ref()?.events)).min();
+    region.at_risk.as_ref().map(|at_risk| at_risk.events).max(backlog)
 }
 
-fn print_losses(
-    name: &str,
-    losses: &v1::RemovalLosses,
-    last_report: Option<&(v1::AtRisk, Duration)>,
-) -> Result<(), Failure> {
+fn print_losses(name: &str, losses: &v1::RemovalLosses, estimate: Option<u64>) -> Result<(), Failure> {
     let is_exact = losses.unreachable_nodes.is_empty();
     if is_exact {
         output::print_line(format_args!(
@@ -196,11 +195,10 @@ fn print_losses(
             listed(&losses.unreachable_nodes)
         ))?;
     }
-    if let Some((at_risk, age)) = last_report {
+    if let Some(events) = estimate {
         output::print_line(format_args!(
-            "In its last report, {} ago, the region had {} that no other region had.",
-            human::format_approx_duration(*age),
-            human::events(at_risk.events)
+            "When it was last reachable, the region had about {} that no other region had.",
+            human::events(events)
         ))?;
     }
     if !losses.unreachable_other_nodes.is_empty() {
@@ -254,11 +252,7 @@ fn print_removed(name: &str, removal: &v1::RegionRemoval) {
     }
 }
 
-fn print_json(
-    name: &str,
-    removal: &v1::RegionRemoval,
-    last_report: Option<&(v1::AtRisk, Duration)>,
-) -> Result<(), Failure> {
+fn print_json(name: &str, removal: &v1::RegionRemoval, estimate: Option<u64>) -> Result<(), Failure> {
     let lane_to_json = |lane: &v1::LaneLoss| {
         json!({
             "tenant": lane.tenant,
@@ -278,7 +272,7 @@ fn print_json(
             "omitted_lanes": losses.omitted_lanes,
             "unreachable_nodes": losses.unreachable_nodes,
             "unreachable_other_nodes": losses.unreachable_other_nodes,
-            "last_reported_at_risk_events": last_report.map(|(at_risk, _)| at_risk.events),
+            "estimated_events": estimate,
         })
     });
     let is_draining = removal.region.as_ref().is_some_and(|row| row.state() == RegionState::Draining);

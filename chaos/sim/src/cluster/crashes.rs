@@ -95,8 +95,13 @@ impl SimCluster {
         let crash_at_startup = !self.faults_stopped && self.now_us > 0 && self.percent_chance(8);
         let ops_until_crash = self.rng.random_range(1..8);
         self.join_current_group(id);
-        let hosted_shards = self.hosted_shards(id);
+        let mut hosted_shards = self.hosted_shards(id);
         let Some(node) = self.nodes.get_mut(&id) else { return };
+        if node.bits_flipped && self.topology.is_some() {
+            // A node can store a shard of an added region before its catalog lists the shard. If damage hides all of
+            // that shard, the replica is in doubt only once it is opened, so open it for the checks below.
+            hosted_shards.extend(node.logs_with_unfinished_writes.keys());
+        }
         if node.is_up() {
             return;
         }

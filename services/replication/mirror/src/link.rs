@@ -208,8 +208,12 @@ impl MirroredShard {
     /// Returns the number of events and bytes by which this mirror trails the source's mark.
     fn lag(&self) -> ShardTotals {
         let (source_totals, local_totals) = (self.source_mark.unwrap_or_default().totals, self.state.totals);
+        if source_totals.events <= local_totals.events {
+            // The byte totals may still differ, because the size of skipped events is an estimate.
+            return ShardTotals::default();
+        }
         ShardTotals {
-            events: source_totals.events.saturating_sub(local_totals.events),
+            events: source_totals.events - local_totals.events,
             payload_bytes: source_totals.payload_bytes.saturating_sub(local_totals.payload_bytes),
         }
     }

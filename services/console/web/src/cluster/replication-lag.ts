@@ -1,6 +1,12 @@
 // Derives a mirror's replication lag and link status for display.
 
-import { type Link, Link_State, type WorldLink, WorldLink_State } from '../gen/meridian/v1/cluster_pb';
+import {
+  type Link,
+  Link_Control,
+  Link_State,
+  type WorldLink,
+  WorldLink_State,
+} from '../gen/meridian/v1/cluster_pb';
 import { formatDuration, pluralise } from '../text/format';
 import type { Tone } from '../ui/status-badge';
 
@@ -73,6 +79,11 @@ const SEEKING_STATES: readonly WorldLink_State[] = [
   WorldLink_State.UNREACHABLE,
 ];
 
+const CONTROLS: Readonly<Partial<Record<Link_Control, string>>> = {
+  [Link_Control.PAUSED]: 'paused',
+  [Link_Control.THROTTLED]: 'throttled',
+};
+
 /** Returns a link's status label and tone. States newer than this console are shown as unknown. */
 export function linkState(
   {
@@ -80,7 +91,8 @@ export function linkState(
     state,
     region,
     reportedBy,
-  }: Pick<WorldLink, 'state' | 'region' | 'reportedBy'> & Partial<Pick<WorldLink, 'origin'>>,
+    link,
+  }: Pick<WorldLink, 'state' | 'region' | 'reportedBy'> & Partial<Pick<WorldLink, 'origin' | 'link'>>,
   unreachable: ReadonlySet<string> = new Set(),
 ): { word: string; tone: Tone } {
   // Nothing arrives from an unreachable origin, whichever route the mirror is trying.
@@ -92,5 +104,7 @@ export function linkState(
   if (isUnreachable && state === WorldLink_State.UNSPECIFIED)
     return { word: `${region} unreachable`, tone: 'bad' };
   const [word, tone] = STATES[state] ?? STATES[WorldLink_State.UNSPECIFIED];
-  return { word, tone };
+  // An operator chose these states, so they are neither good nor bad. A fault takes precedence.
+  const control = link?.state === Link_State.LIVE && tone !== 'bad' ? CONTROLS[link.control] : undefined;
+  return control === undefined ? { word, tone } : { word: control, tone: 'quiet' };
 }

@@ -2,6 +2,7 @@ import { create, type MessageInitShape } from '@bufbuild/protobuf';
 import { expect, test } from 'vitest';
 import {
   AtRiskSchema,
+  Link_Control,
   Link_State,
   type LinkSchema,
   WorldLink_State,
@@ -56,6 +57,15 @@ test('a broken link with no backlog is not up to date', () => {
 test('shows states of newer nodes as unknown', () => {
   const link = { region: 'eu', reportedBy: 'eu' };
   expect(linkState({ ...link, state: 99 as never })).toEqual({ word: 'unknown', tone: 'unknown' });
+});
+
+test('a paused link is a state, unless it also has a fault', () => {
+  const paused = (state: WorldLink_State) =>
+    linkState(
+      create(WorldLinkSchema, { state, link: { state: Link_State.LIVE, control: Link_Control.PAUSED } }),
+    );
+  expect(paused(WorldLink_State.CATCHING_UP)).toEqual({ word: 'paused', tone: 'quiet' });
+  expect(paused(WorldLink_State.UNREACHABLE).word).toBe('unreachable');
 });
 
 test('a mirror reported by its origin is named as unreachable', () => {

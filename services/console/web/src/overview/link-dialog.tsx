@@ -1,8 +1,12 @@
 import { REMEDIES } from 'virtual:reasons';
+import { useState } from 'react';
+import { useRpcQuery } from '../api/calls';
+import { useHasPermission } from '../api/permissions';
 import { isUnreachable } from '../cluster/data-at-risk';
 import { bucketMaxima, HOUR_MS, linkKey, type Overview } from '../cluster/history';
 import { formatCatchUp, formatReplicationLag, linkState, replicationLag } from '../cluster/replication-lag';
 import type { LinkSample, WorldLink } from '../gen/meridian/v1/cluster_pb';
+import { LinkService } from '../gen/meridian/v1/links_pb';
 import {
   formatByteRate,
   formatBytes,
@@ -15,10 +19,13 @@ import { DescriptionList } from '../ui/description-list';
 import { Dialog } from '../ui/dialog';
 import { Icon } from '../ui/icon';
 import { StatusBadge } from '../ui/status-badge';
+import { Time } from '../ui/time';
 import { TimeSeriesChart } from '../ui/time-series-chart';
+import { LinkSettingsDialog, PauseLinkDialog, ResumeLinkDialog } from './link-controls';
 
 /** Each bucket covers 30 seconds. */
 const BUCKET_COUNT = 120;
+const CONTROL_DIALOGS = { settings: LinkSettingsDialog, pause: PauseLinkDialog, resume: ResumeLinkDialog };
 
 interface LinkDialogProps {
   link: WorldLink;
@@ -26,8 +33,16 @@ interface LinkDialogProps {
   onClose: () => void;
 }
 
-/** Shows the status of one replication link and its last hour. */
+/** Shows the status of one replication link, its settings and its last hour. */
 export default function LinkDialog({ link, overview, onClose }: LinkDialogProps) {
+  const [action, setAction] = useState<keyof typeof CONTROL_DIALOGS>();
+  const mayOperate = useHasPermission('operate');
+  const { data } = useRpcQuery(LinkService.method.listLinks, {}, { refetchIntervalMs: 5000 });
+  const settings = data?.links.find((row) => linkKey(row) === linkKey(link));
+  if (action !== undefined && settings !== undefined) {
+    const ControlDialog = CONTROL_DIALOGS[action];
+    return <ControlDialog link={settings} nowMs={overview.nowMs} onClose={() => setAction(undefined)} />;
+  }
   const { word, tone } = linkState(
     link,
     new Set(overview.now.regions.filter(isUnreachable).map(({ name }) => name)),
@@ -52,6 +67,14 @@ export default function LinkDialog({ link, overview, onClose }: LinkDialogProps)
                 {word}
               </StatusBadge>,
             ],
+            [
+              'Paused until',
+              settings?.paused !== true ? undefined : settings.pausedUntilMs === undefined ? (
+                'an operator resumes it'
+              ) : (
+                <Time key="until" at={settings.pausedUntilMs} />
+              ),
+            ],
             ['Replication lag', formatReplicationLag(linkLag, tone)],
             ['Lag in bytes', linkLag.bytes === undefined ? undefined : formatBytes(linkLag.bytes)],
             [
@@ -67,6 +90,14 @@ export default function LinkDialog({ link, overview, onClose }: LinkDialogProps)
                 ? undefined
                 : `${formatEventRate(rate.events)}, ${formatByteRate(rate.bytes)}`,
             ],
+            [
+              'Bandwidth limit',
+              settings &&
+                (settings.maxBytesPerSecond === undefined
+                  ? 'none'
+                  : formatByteRate(Number(settings.maxBytesPerSecond))),
+            ],
+            ['Compression', settings && (settings.compression ? 'on' : 'off')],
             ['Relayed through', linkStatus?.relay],
             [
               'Round-trip time',
@@ -83,6 +114,16 @@ export default function LinkDialog({ link, overview, onClose }: LinkDialogProps)
             ],
           ]}
         />
+        {mayOperate && settings !== undefined && (
+          <div className="row">
+            <button type="button" onClick={() => setAction('settings')}>
+              Settings…
+            </button>
+            <button type="button" onClick={() => setAction(settings.paused ? 'resume' : 'pause')}>
+              {settings.paused ? 'Resume…' : 'Pause…'}
+            </button>
+          </div>
+        )}
         {linkStatus?.faults.map((fault) => (
           <div key={`${fault.shard} ${fault.seq}`} className="error-alert">
             <Icon name="bad" />

@@ -54,7 +54,12 @@ export function clusterHealth(
   const busy = links('busy').length + links('unknown').length;
   if (busy > 0)
     return { tone: 'busy', text: `${pluralise(busy, 'link', 'links')} catching up or connecting` };
-  return { tone: 'good', text: `${pluralise(overview.regions.length, 'region')} healthy` };
+  const controlled = ['paused', 'throttled'].flatMap((word) => {
+    const count = links('quiet').filter((link) => linkState(link).word === word).length;
+    return count === 0 ? [] : [`${pluralise(count, 'link')} ${word}`];
+  });
+  const healthy = `${pluralise(overview.regions.length, 'region')} healthy`;
+  return { tone: 'good', text: [healthy, ...controlled].join(', ') };
 }
 
 function connects(link: WorldLink, { name }: WorldRegion): boolean {

@@ -2,12 +2,20 @@
 
 use std::time::Duration;
 
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use kafka_protocol::messages::{
+    AddPartitionsToTxnRequest, EndTxnRequest, InitProducerIdRequest, TransactionalId,
+};
+use kafka_protocol::protocol::StrBytes;
+use meridian_batch::set_transactional_flag;
 use meridian_sdk::{Client, ClientOptions, Event, Failover, PublisherOptions};
 use meridian_types::{Cursor, Offset, Origin, Partition, RegionId, StreamId};
 use meridian_wire::v1::group_service_client::GroupServiceClient;
 use meridian_wire::v1::link_service_client::LinkServiceClient;
 use meridian_wire::{ApiError, Reason, v1};
 
+use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
 use crate::support::*;
 
 fn removal(name: &str) -> v1::RemoveRegionRequest {
@@ -168,4 +176,54 @@ async fn remaining_regions_share_the_longest_copy_of_a_lost_region() {
     .await;
     remove_when_ready(us, v1::RemoveRegionRequest { force: true, ..removal("eu") }).await;
     wait_until("us has copied the events from ap", async || events_from(us, "eu").await == 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn planned_removal_lets_an_open_transaction_commit() {
+    let nodes = TestNode::start_regions(&["us", "eu"], |config| {
+        if config.node.region.as_str() == "eu" {
+            add_kafka_listener(config);
+        }
+    })
+    .await;
+    let (us, eu) = (&nodes[0], &nodes[1]);
+    eu.create_stream("a", 1).await;
+    eu.publish_values("a", 0, &["plain"]).await;
+    let mut kafka = KafkaClient::connect(eu).await;
+    let id = TransactionalId(StrBytes::from_static_str("sink"));
+    let init = InitProducerIdRequest::default()
+        .with_transactional_id(Some(id.clone()))
+        .with_transaction_timeout_ms(600_000);
+    let mut session = None;
+    wait_until("the producer is initialised", async || {
+        session = Some(kafka.call(4, init.clone()).await).filter(|response| response.error_code == 0);
+        session.is_some()
+    })
+    .await;
+    let (producer, epoch) = session.map(|response| (response.producer_id, response.producer_epoch)).unwrap();
+    let topic = AddPartitionsToTxnTopic::default().with_name(to_topic_name("a")).with_partitions(vec![0]);
+    let add_partitions = AddPartitionsToTxnRequest::default()
+        .with_v3_and_below_transactional_id(id.clone())
+        .with_v3_and_below_producer_id(producer)
+        .with_v3_and_below_producer_epoch(epoch)
+        .with_v3_and_below_topics(vec![topic]);
+    kafka.call(3, add_partitions).await;
+    let batch = |sequence| set_transactional_flag(batch_of(&["x"], Some((producer.0, epoch, sequence))));
+    assert_eq!(kafka.produce("a", batch(0), 60_000).await, Ok(1));
+
+    remove_when_ready(eu, removal("eu")).await;
+    assert_eq!(kafka.produce("a", batch(0), 60_000).await, Ok(1), "a retry is acknowledged");
+    assert_eq!(kafka.produce("a", batch(1), 60_000).await, Err(ResponseError::NotLeaderOrFollower));
+    wait_until("the removal waits for the transaction", async || {
+        status(us, "eu", false).await.waiting_for.contains("open transactions")
+    })
+    .await;
+    let commit = EndTxnRequest::default()
+        .with_transactional_id(id)
+        .with_producer_id(producer)
+        .with_producer_epoch(epoch)
+        .with_committed(true);
+    assert_eq!(kafka.call(3, commit).await.error_code, 0);
+    us.wait_for_region_state("eu", v1::RegionState::Removed).await;
+    assert_eq!(events_from(us, "eu").await, 3, "two events and the commit marker");
 }

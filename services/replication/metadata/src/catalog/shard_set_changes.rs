@@ -10,6 +10,7 @@ use meridian_types::{
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::past_incarnation::PastIncarnation;
+use super::region_state::RegionState;
 use super::rows::{RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::shard_set_rows::{Membership, SetUsers, ShardSetRow};
 use super::state::Catalog;
@@ -36,7 +37,19 @@ fn resolve_regions(catalog: &Catalog, names: &BTreeSet<RegionName>) -> Result<Re
             catalog_error(Code::RegionNotFound, message)
         })
     };
-    if names.is_empty() { Ok(None) } else { names.iter().map(resolve).collect::<Result<_, _>>().map(Some) }
+    let is_leaving =
+        |name| catalog.region_by_name(name).is_some_and(|row| row.state == RegionState::Draining);
+    if names.is_empty() {
+        Ok(None)
+    } else if names.iter().all(is_leaving) {
+        Err(placement_error(format!(
+            "cannot store data only in regions that are being removed from the cluster ({}); list another region too, or \
+             cancel the removal",
+            listed(names)
+        )))
+    } else {
+        names.iter().map(resolve).collect::<Result<_, _>>().map(Some)
+    }
 }
 
 fn active_regions(catalog: &Catalog, set: &ShardSetRow) -> Regions {

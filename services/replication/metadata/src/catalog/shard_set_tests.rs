@@ -154,6 +154,8 @@ fn last_complete_copy_is_never_erased() {
     set_uk(&mut catalog, RegionState::Active, Some(Timestamp(9)));
     assert_rejected(update(&mut catalog, id, in_regions(&["uk"])), "lack the stream's older events");
     update(&mut catalog, id, in_regions(&["eu", "uk"])).unwrap();
+    set_uk(&mut catalog, RegionState::Draining, None);
+    assert_rejected(update(&mut catalog, id, in_regions(&["uk"])), "being removed from the cluster");
     set_uk(&mut catalog, RegionState::Joining, None);
     update(&mut catalog, id, in_regions(&["uk"])).unwrap();
     assert!(!finish_draining(&mut catalog, EU), "uk has not joined yet");

@@ -74,7 +74,7 @@ pub enum Invariant {
     RowsMatchLog,
     /// Frames that a surviving node applied in a past incarnation are never lost.
     SurvivorDataRetained,
-    /// No frame or position of a restricted stream reaches a region that may not store the stream.
+    /// Invariant 11: no frame or position of a restricted stream reaches a region that may not store the stream.
     Residency,
     /// A region that leaves the cluster or a stream as planned has handed over all its events.
     DrainLosesNothing,

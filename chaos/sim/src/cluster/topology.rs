@@ -45,16 +45,13 @@ pub(super) fn advance_changes(cluster: &mut SimCluster) {
     cluster.schedule_after(ADVANCE_INTERVAL_US, Event::AdvanceTopology);
     regions::activate_joining_regions(cluster);
     departures::advance_departures(cluster);
-    if cluster.faults_stopped && writable_regions(cluster).is_empty() {
-        stream_regions::add_region(cluster);
-    }
     move_producers(cluster);
     if !cluster.faults_stopped && cluster.percent_chance(15) {
         relays::fetch_as_rogue_mirror(cluster);
     }
 }
 
-/// Returns the regions that accept the clients' batches. If there is none, the operator must add one to the stream.
+/// Returns the regions that accept the clients' batches. The catalog must ensure that there is one.
 fn writable_regions(cluster: &SimCluster) -> Vec<usize> {
     let mut regions = stream_regions::regions_with(cluster, Some(Membership::Active));
     regions.retain(|region| !cluster.is_leaving(*region));

@@ -532,6 +532,7 @@ impl<W: Waiters> PublisherCore<W> {
             // The region has left the stream. Keep the batch for the next region.
             Fault::Rejected(error) if self.settings.can_fail_over && error.allowed_regions().is_some() => {
                 batch.attempts -= 1;
+                self.needs_wake = true;
                 return self.schedule_retry(now, index, Some(self.settings.max_backoff), error.to_string());
             }
             Fault::Rejected(error) if error.reason == Reason::StreamNotFound => {

@@ -9,7 +9,7 @@ import { ForecastText } from './forecast-text';
 
 const FIELDS = [
   ['node', 'New node ID', 'Must never have been used in this cluster.'],
-  ['disk', 'Disk UUID', 'The last UUID that “meridian format” prints on the new machine.'],
+  ['disk', 'Disk UUID', 'Copy it from the end of the output of “meridian format” (step 1).'],
   ['peer', 'Peer address', 'The address that other nodes connect to: http://HOST:PORT or https://HOST:PORT.'],
   ['client', 'Client address', 'The address that clients connect to: http://HOST:PORT or https://HOST:PORT.'],
 ] as const;
@@ -96,10 +96,7 @@ export function ReplaceDialog({ region, state, node, onClose }: ActionProps & { 
         <li>
           On the new machine, create <code>node.toml</code> and run <code>meridian format</code>.
         </li>
-        <li>
-          Submit this form, or run <code>meridian node add --config node.toml --replaces {node}</code> on the
-          new machine.
-        </li>
+        <li>Fill in and submit this form.</li>
         <li>
           Start the new node with <code>meridian serve --config node.toml</code>.
         </li>

@@ -56,8 +56,8 @@ export function RestoreDialog({ region, state, onClose }: ActionProps) {
       onClose={onClose}
     >
       <p>
-        Rebuilds a region that has lost a majority of its disks, from the surviving nodes and other regions.
-        If the disks are intact, restart the nodes instead, which loses no data.
+        Use this if a region has lost a majority of its disks. Meridian rebuilds the region from its surviving
+        nodes and from other regions. If the disks are intact, restart the nodes instead, which loses no data.
       </p>
       <fieldset>
         <legend>Select the nodes that have lost their disks</legend>
@@ -124,7 +124,7 @@ function currentData<T>(query: QueryResult<T> | undefined): T | undefined {
 
 function describeLoss(missing: RestorePlan['missing']): string {
   if (missing === undefined) return 'Data loss is unknown, because no other region is reachable.';
-  if (missing.events === 0n) return 'No known data loss.';
+  if (missing.events === 0n) return 'Every event that the surviving nodes know of can be recovered.';
   return `At least ${pluralise(missing.events, 'event')} (${formatBytes(missing.bytes)}) will be lost.`;
 }
 
@@ -158,8 +158,7 @@ function PlanText({
         Each shard accepts new events once it is recovered.
       </p>
       <p>
-        <strong>{describeLoss(missing)}</strong> Recent events stored only on {lostNames}{' '}
-        {missing?.events === 0n ? 'may still be lost' : 'cannot be recovered'}.
+        <strong>{describeLoss(missing)}</strong> Any newer events that reached only {lostNames} are lost.
         {gone.length > 0 && ` ${pluralise(gone.length, 'shard')} will start empty.`}
       </p>
       <table className="data">

@@ -40,6 +40,9 @@ const VOLUME_FILES_PER_FLUSH: usize = 8;
 /// Initial and maximum delay between cleaner passes while files with an erased shard's frames remain.
 const PURGE_POLL_DELAY_BOUNDS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(4));
 
+/// Interval between warnings that such a file remains.
+const PURGE_WARNING_INTERVAL: Duration = Duration::from_secs(120);
+
 /// Returns whether this node must never store the shards with a given number again. Once true, it stays true.
 pub type ErasedShardLookup = Arc<dyn Fn(ShardNo) -> bool + Send + Sync>;
 
@@ -615,7 +618,16 @@ impl ShardHost {
         }
         drop(guard);
         let (mut delay, max_delay) = PURGE_POLL_DELAY_BOUNDS;
-        while !remaining_files().is_empty() {
+        let mut warn_at = Instant::now() + PURGE_WARNING_INTERVAL;
+        while let Some(file) = remaining_files().pop() {
+            if Instant::now() >= warn_at {
+                warn_at = Instant::now() + PURGE_WARNING_INTERVAL;
+                tracing::warn!(
+                    file,
+                    "a volume file still holds events that this region must erase. A corrupt file is never \
+                     compacted: run `meridian disk check`, and replace the node if the file is damaged"
+                );
+            }
             self.trigger_cleanup();
             tokio::time::sleep(delay).await;
             delay = max_delay.min(delay * 2);

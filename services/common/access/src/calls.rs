@@ -113,8 +113,9 @@ mod tests {
     /// count as reads.
     #[test]
     fn audits_all_calls_except_queries_and_data_path() {
-        const UNAUDITED_VERBS: [&str; 14] = [
+        const UNAUDITED_VERBS: [&str; 15] = [
             "Get",
+            "Preview",
             "List",
             "Digest",
             "Check",

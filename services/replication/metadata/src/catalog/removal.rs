@@ -211,7 +211,7 @@ pub fn check_removal(
 }
 
 /// Whether `other` is set up to retain every event of the stream that `region` retains.
-fn retains_as_much(other: &RegionRow, region: &RegionRow, stream: &StreamRow) -> bool {
+pub(super) fn retains_as_much(other: &RegionRow, region: &RegionRow, stream: &StreamRow) -> bool {
     let limits = |row: &RegionRow| {
         let (millis, bytes) = stream.settings.retention_in(&row.name);
         let first_time = row.history_from.map_or(stream.created_at, |time| time.max(stream.created_at));

@@ -11,6 +11,7 @@ use meridian_types::{
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::past_incarnation::PastIncarnation;
 use super::region_state::RegionState;
+use super::removal::retains_as_much;
 use super::rows::{RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::shard_set_rows::{Membership, SetUsers, ShardSetRow};
 use super::state::Catalog;
@@ -79,8 +80,19 @@ fn stream_regions(
     }
 }
 
-fn check_min_regions(stream: &str, settings: &StreamSettings, regions: &Regions) -> Result<(), CatalogError> {
-    match regions {
+/// Returns `regions` without those that are being removed from the cluster.
+fn lasting_regions(catalog: &Catalog, regions: &BTreeSet<RegionId>) -> BTreeSet<RegionId> {
+    let is_lasting = |id: &RegionId| catalog.region(*id).is_some_and(|row| row.removal.is_none());
+    regions.iter().copied().filter(is_lasting).collect()
+}
+
+fn check_min_regions(
+    catalog: &Catalog,
+    stream: &str,
+    settings: &StreamSettings,
+    regions: &Regions,
+) -> Result<(), CatalogError> {
+    match regions.as_ref().map(|regions| lasting_regions(catalog, regions)) {
         Some(regions) if settings.min_regions as usize > regions.len() => Err(placement_error(format!(
             "stream {stream} has min_regions {}, but would be stored in only {}; lower min_regions or allow more regions",
             settings.min_regions,
@@ -90,20 +102,23 @@ fn check_min_regions(stream: &str, settings: &StreamSettings, regions: &Regions)
     }
 }
 
-/// Checks that a stream with the regions `regions` keeps a region that has copied as much of its history as any has now.
+/// Checks that a stream with the regions `regions` keeps a region that retains as much of its history as any that leaves.
 fn check_history(catalog: &Catalog, stream: &StreamRow, regions: &Regions) -> Result<(), CatalogError> {
     let (Some(regions), Some(set)) = (regions, catalog.set_of(stream)) else { return Ok(()) };
-    let history_start = |row: &Arc<RegionRow>| row.history_start().filter(|start| *start > stream.created_at);
-    let remaining_start =
-        regions.iter().filter_map(|id| catalog.region(*id)).map(history_start).min().flatten();
-    let mut current = catalog.live_regions().filter(|row| catalog.may_store(row.id, set.id()));
-    match current.find(|row| history_start(row) < remaining_start) {
+    let remaining = lasting_regions(catalog, regions);
+    let is_covered = |region: &RegionRow| {
+        let mut others = remaining.iter().filter_map(|id| catalog.region(*id));
+        others.any(|other| retains_as_much(other, region, stream))
+    };
+    let is_leaving = |id: RegionId| catalog.may_store(id, set.id()) && !regions.contains(&id);
+    match catalog.live_regions().find(|row| is_leaving(row.id) && !is_covered(row)) {
         Some(region) => Err(placement_error(format!(
-            "cannot remove region {} from stream {}: the remaining regions ({}) were added with --from and lack the \
-             stream's older events. Keep a region that has them, or copy the events to a new stream",
+            "cannot remove region {} from stream {}: the remaining regions ({}) lack the stream's older events, because \
+             of a retention override or because they were added with --from. Keep a region that has the events, change \
+             the override first, or copy the events to a new stream",
             region.name,
             stream.name,
-            region_names(catalog, regions)
+            region_names(catalog, &remaining)
         ))),
         None => Ok(()),
     }
@@ -199,7 +214,7 @@ pub(super) fn assign_shards(
     let tenant_set = tenant_set(catalog, stream.tenant).cloned();
     let allowed = tenant_set.as_ref().and_then(|set| active_regions(catalog, set));
     let regions = stream_regions(catalog, name, resolve_regions(catalog, &settings.regions)?, &allowed)?;
-    check_min_regions(name, settings, &regions)?;
+    check_min_regions(catalog, name, settings, &regions)?;
     if settings.needs_own_shards() {
         let count = settings.partitions.min(SHARDS_PER_SET.into()) as u16;
         return create_set(catalog, count, regions, settings.priority, SetUsers::Streams(vec![stream.id]))
@@ -220,7 +235,7 @@ pub(super) fn update_stream_set(
     let has_same_regions = settings.regions == stream.settings.regions;
     let current_regions = set.as_ref().and_then(|set| active_regions(catalog, set));
     if has_same_regions && settings.priority == stream.settings.priority {
-        return check_min_regions(name, settings, &current_regions);
+        return check_min_regions(catalog, name, settings, &current_regions);
     }
     let Some(set @ ShardSetRow { users: SetUsers::Streams(ids), .. }) = set.as_deref() else {
         return Err(placement_error(format!(
@@ -240,11 +255,11 @@ pub(super) fn update_stream_set(
         true => current_regions,
         false => stream_regions(catalog, name, resolve_regions(catalog, &settings.regions)?, &allowed)?,
     };
-    check_min_regions(name, settings, &regions)?;
+    check_min_regions(catalog, name, settings, &regions)?;
     check_history(catalog, stream, &regions)?;
     let dead_letter_streams = || streams.iter().skip(1);
     dead_letter_streams()
-        .try_for_each(|row| check_min_regions(row.name.as_str(), &row.settings, &regions))?;
+        .try_for_each(|row| check_min_regions(catalog, row.name.as_str(), &row.settings, &regions))?;
     let set = with_regions(catalog, set, &regions, &format!("stream {name}"))?;
     store(catalog, ShardSetRow { priority: settings.priority, ..set });
     for row in dead_letter_streams() {
@@ -295,7 +310,7 @@ pub(super) fn restrict_tenant(
         let requested = own_set.filter(|_| !stream.settings.regions.is_empty());
         let requested = requested.and_then(|own_set| active_regions(catalog, own_set));
         let regions = stream_regions(catalog, name, requested, &allowed)?;
-        check_min_regions(name, &stream.settings, &regions)?;
+        check_min_regions(catalog, name, &stream.settings, &regions)?;
         check_history(catalog, stream, &regions)?;
         if let Some(own_set) = own_set {
             sets.push(with_regions(catalog, own_set, &regions, &format!("stream {name}"))?);

@@ -164,6 +164,26 @@ fn last_complete_copy_is_never_erased() {
 }
 
 #[test]
+fn stream_keeps_a_lasting_region_that_retains_its_history() {
+    let mut catalog = three_regions();
+    let short = RegionRetention { retention_ms: Some(60_000), retention_bytes: None };
+    let short_in_uk = |regions: &[&str]| StreamSettings {
+        region_retention: [(RegionName::new("uk").unwrap(), short)].into(),
+        ..in_regions(regions)
+    };
+    let id = create(&mut catalog, "orders", short_in_uk(&["us", "eu", "uk"])).unwrap().id;
+    assert_rejected(update(&mut catalog, id, short_in_uk(&["uk"])), "retention override");
+
+    let removal = Some(Removal::default());
+    let draining = RegionRow { state: RegionState::Draining, removal, ..region_row(2, "eu") };
+    catalog.regions.insert_mut(EU, Arc::new(draining));
+    assert_rejected(update(&mut catalog, id, short_in_uk(&["eu", "uk"])), "the remaining regions (uk) lack");
+    let two_copies = StreamSettings { min_regions: 2, ..in_regions(&["eu", "uk"]) };
+    assert_rejected(create(&mut catalog, "payments", two_copies), "lower min_regions");
+    update(&mut catalog, id, short_in_uk(&["us"])).unwrap();
+}
+
+#[test]
 fn set_is_retired_after_its_stream_and_dead_letters_are_deleted() {
     let mut catalog = three_regions();
     let source = create(&mut catalog, "jobs", in_regions(&["uk"])).unwrap();

@@ -642,6 +642,10 @@ fn reassign_all_ports(cluster_dir: &Path) {
         names.push(node["name"].as_str().expect("a node has a name").to_owned());
         for listener in ["client_port", "peer_port", "admin_port"] {
             let port = new_ports.next().expect("three ports per node");
+            // The catalog still lists the old port, and rejects a new node that uses it. Searches for free ports skip a
+            // port that is bound for UDP. If binding fails, another process has reserved the port already.
+            let old_port = node[listener].as_u64().and_then(|port| u16::try_from(port).ok());
+            std::mem::forget(std::net::UdpSocket::bind(("127.0.0.1", old_port.expect("a port number"))));
             // Temporarily prefix each new port with `@`, so that it is not replaced a second time if it equals another
             // node's old port.
             port_replacements.push((format!(":{}\"", node[listener]), format!(":@{port}\"")));

@@ -22,11 +22,9 @@ resource "meridian_region" "added" {
   witness  = each.value.witness
 }
 
-# Traffic to ap is expensive, so limit and compress it.
-resource "meridian_link" "to_ap" {
-  for_each = toset(["us", "eu"])
-
-  from                 = each.key
+# Traffic from us to ap is expensive, so limit and compress it.
+resource "meridian_link" "us_to_ap" {
+  from                 = "us"
   to                   = "ap"
   max_bytes_per_second = 50 * 1000 * 1000
   compression          = true

@@ -36,6 +36,8 @@ type attributeCase struct {
 	field string
 	// The attribute exists only in Terraform, so the cluster is not checked.
 	local bool
+	// An import leaves the attribute unset.
+	isNotImported bool
 }
 
 // resourceCase is one resource with all its configurable attributes.
@@ -236,7 +238,12 @@ resource "meridian_organisation" "other" {
   force_destroy = true
 }
 `, c.inRegion(), freeRateCard)
-	for _, testCase := range resourceCases {
+	return config.String() + casesConfig(resourceCases, stage)
+}
+
+func casesConfig(cases []resourceCase, stage int) string {
+	config := &strings.Builder{}
+	for _, testCase := range cases {
 		fmt.Fprintf(config, "resource \"meridian_%s\" %q {\n", testCase.kind, cmp.Or(testCase.label, "it"))
 		for _, attribute := range testCase.attributes {
 			if value := attribute.config[stage]; value != "" {
@@ -253,13 +260,24 @@ resource "meridian_organisation" "other" {
 func TestEveryAttributeReachesTheCluster(t *testing.T) {
 	t.Parallel()
 	c := sharedCluster(t)
+	steps := caseSteps(t, c, resourceCases, func(stage int) string { return tableConfig(c, stage) })
+	// The last step lets the test destroy everything.
+	steps = append(steps, resource.TestStep{Config: strings.NewReplacer(
+		`"meridian_stream" "it" {`, "\"meridian_stream\" \"it\" {\n  deletion_protection = false",
+		`"meridian_tenant" "it" {`, "\"meridian_tenant\" \"it\" {\n  destroy_dead_letters = true",
+	).Replace(tableConfig(c, 2))})
+	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: steps})
+}
+
+// caseSteps returns the steps that apply each stage of the cases, and import them before the last.
+func caseSteps(t *testing.T, c *testCluster, cases []resourceCase, config func(stage int) string) []resource.TestStep {
 	regional, err := meridian.Connect(t.Context(), meridian.Settings{Cluster: c.cluster, Region: "us"})
 	mustSucceed(t)(regional, err)
-	defer regional.Close()
+	t.Cleanup(func() { _ = regional.Close() })
 	apply := func(stage int) resource.TestStep {
-		return resource.TestStep{Config: tableConfig(c, stage), Check: func(*terraform.State) error {
+		return resource.TestStep{Config: config(stage), Check: func(*terraform.State) error {
 			direct := newClusterClient(regional, time.Minute, regional.Tenant)
-			for _, testCase := range resourceCases {
+			for _, testCase := range cases {
 				fields, err := testCase.read(t.Context(), direct)
 				if err != nil {
 					return fmt.Errorf("%s: %w", testCase.address(), err)
@@ -278,11 +296,11 @@ func TestEveryAttributeReachesTheCluster(t *testing.T) {
 		}}
 	}
 	steps := []resource.TestStep{apply(0), apply(1)}
-	for _, testCase := range resourceCases {
+	for _, testCase := range cases {
 		// An import leaves deletion_protection at its default, and reads effective_deletion_protection.
 		ignored := []string{"deletion_protection"}
 		for _, attribute := range testCase.attributes {
-			if attribute.local {
+			if attribute.local || attribute.isNotImported {
 				ignored = append(ignored, attribute.name)
 			}
 		}
@@ -291,12 +309,7 @@ func TestEveryAttributeReachesTheCluster(t *testing.T) {
 				ImportStateVerifyIdentifierAttribute: cmp.Or(testCase.identifier, "name"), ImportStateVerifyIgnore: ignored})
 		}
 	}
-	// The last step lets the test destroy everything.
-	steps = append(steps, apply(2), resource.TestStep{Config: strings.NewReplacer(
-		`"meridian_stream" "it" {`, "\"meridian_stream\" \"it\" {\n  deletion_protection = false",
-		`"meridian_tenant" "it" {`, "\"meridian_tenant\" \"it\" {\n  destroy_dead_letters = true",
-	).Replace(tableConfig(c, 2))})
-	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: steps})
+	return append(steps, apply(2))
 }
 
 func TestResourceCasesCoverEveryAttribute(t *testing.T) {
@@ -304,7 +317,7 @@ func TestResourceCasesCoverEveryAttribute(t *testing.T) {
 		var metadata framework.MetadataResponse
 		newResource().Metadata(t.Context(), framework.MetadataRequest{ProviderTypeName: "meridian"}, &metadata)
 		for name, attribute := range schemaOf(newResource()).Attributes {
-			isCovered := slices.ContainsFunc(resourceCases, func(testCase resourceCase) bool {
+			isCovered := slices.ContainsFunc(slices.Concat(resourceCases, topologyCases), func(testCase resourceCase) bool {
 				return "meridian_"+testCase.kind == metadata.TypeName && slices.ContainsFunc(testCase.attributes, func(row attributeCase) bool { return row.name == name })
 			})
 			if !isCovered && (attribute.IsOptional() || attribute.IsRequired()) {

@@ -15,7 +15,53 @@ import (
 	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
 )
 
-// Applies the topology of the three-region example, changes it, and removes a region. The cluster is not shared, because its regions change.
+func regionFields(name string) func(context.Context, *clusterClient) (map[string]any, error) {
+	return rowOf(func(c *clusterClient) *listCache[*v1.Region] { return c.liveRegions }, name)
+}
+
+// topologyCases would disturb the tests that share a cluster. The regions' nodes never start.
+var topologyCases = []resourceCase{
+	{kind: "tenant", importID: "local", read: func(ctx context.Context, c *clusterClient) (map[string]any, error) {
+		tenant, err := c.tenants.get(ctx, "local")
+		return map[string]any{"name": tenant.GetName(), "regions": strings.Join(regionNames(tenantRegions(tenant)), " ")}, err
+	}, attributes: []attributeCase{
+		{name: "name", config: always(`"local"`), cluster: always("local")},
+		{name: "regions", config: stages{`["us"]`, `["us", "eu"]`}, cluster: stages{"us", "eu us"}},
+	}},
+	{kind: "stream", importID: "local", read: func(ctx context.Context, c *clusterClient) (map[string]any, error) {
+		stream, err := c.fetchStream(ctx, defaultTenant, "local")
+		regions := regionNames(regionSet(stream.GetSettings().GetRegions().GetNames()))
+		return map[string]any{"regions": strings.Join(regions, " "), "priority": priorityName(stream.GetSettings())}, err
+	}, attributes: []attributeCase{
+		{name: "name", config: always(`"local"`), local: true},
+		{name: "partitions", config: always("1"), local: true},
+		{name: "deletion_protection", config: always("false"), local: true},
+		{name: "regions", config: stages{`["us"]`, `["us", "eu"]`}, cluster: stages{"us", "eu us"}},
+		{name: "priority", config: stages{`"low"`, `"high"`}, cluster: stages{"low", "high", "normal"}},
+	}},
+	{kind: "link", importID: "eu/us", identifier: "from", read: rowOf(func(c *clusterClient) *listCache[*v1.LinkSettings] { return c.linkSettings }, "eu/us"), attributes: []attributeCase{
+		{name: "from", field: "origin", config: always(`"eu"`), cluster: always("eu")},
+		{name: "to", field: "region", config: always(`"us"`), cluster: always("us")},
+		limitCase("max_bytes_per_second", "1000000", "2000000"),
+		{name: "compression", config: stages{"false", "true"}, cluster: stages{"", "true"}},
+		{name: "paused", config: stages{"false", "true"}, cluster: stages{"", "true"}, isNotImported: true},
+	}},
+	{kind: "region", read: regionFields("sa"), attributes: []attributeCase{
+		{name: "name", config: always(`"sa"`), cluster: always("sa")},
+		{name: "founders", config: stages{"[20]", "[21, 22]", "[21, 22]"}, cluster: stages{"[20]", "[21 22]", "[21 22]"}},
+		{name: "shards", config: always("2"), cluster: always("2")},
+		{name: "history_from", field: "history_from_ms", config: stages{`"2026-01-01T00:00:00Z"`, `"2026-01-02T00:00:00Z"`}, cluster: stages{"1767225600000", "1767312000000"}},
+		{name: "deletion_protection", config: stages{"true", "false", "false"}, local: true},
+	}},
+	{kind: "region", label: "witness", read: regionFields("tiebreak"), attributes: []attributeCase{
+		{name: "name", config: always(`"tiebreak"`), cluster: always("tiebreak")},
+		{name: "founders", config: always("[30]"), cluster: always("[30]")},
+		{name: "witness", field: "state", config: always("true"), cluster: always("REGION_STATE_WITNESS")},
+		{name: "deletion_protection", config: always("false"), local: true},
+	}},
+}
+
+// Runs topologyCases, then applies the topology of the three-region example, changes it, and removes a region.
 func TestTopologyLifecycle(t *testing.T) {
 	sharedCluster(t)
 	t.Parallel()
@@ -61,11 +107,10 @@ func TestTopologyLifecycle(t *testing.T) {
 		return fmt.Sprintf("resource \"meridian_region\" %q {\nname = %[1]q\n%s\n}\n", name, attributes)
 	}
 	const unprotected = "\ndeletion_protection = false"
+	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories,
+		Steps: caseSteps(t, cluster, topologyCases, func(stage int) string { return cluster.provider() + casesConfig(topologyCases, stage) })})
 	resource.Test(t, resource.TestCase{ProtoV6ProviderFactories: factories, Steps: []resource.TestStep{
 		{Config: example(), PostApplyFunc: expectRegions([]string{"eu", "us"}, []string{"eu"})},
-		{ResourceName: "meridian_tenant.patients", ImportState: true, ImportStateId: "patients", ImportStateVerify: true, ImportStateVerifyIdentifierAttribute: "name"},
-		{ResourceName: "meridian_stream.payments", ImportState: true, ImportStateId: "payments", ImportStateVerify: true, ImportStateVerifyIdentifierAttribute: "name",
-			ImportStateVerifyIgnore: []string{"partitions", "deletion_protection"}},
 		{Config: example(`["eu"]`, "[]"), ExpectError: regexp.MustCompile(`(?s)regions.*at\s+least\s+1`)},
 		// A pause that Terraform does not manage survives a change of the limit.
 		{

@@ -607,7 +607,8 @@ fn check_regions(plan: &ClusterPlan, state: &Catalog) -> Result<(), BootstrapErr
     };
     Err(BootstrapError::CatalogMismatch(format!(
         "cluster.regions differs from the cluster's regions: the cluster was bootstrapped with {}, but \
-         this file has {}; change the file to match",
+         this file has {}; change the file to match. Do not list regions that were added later, or their nodes, in \
+         [cluster]",
         format_regions(&registered_regions),
         format_regions(&configured_regions)
     )))

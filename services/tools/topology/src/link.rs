@@ -2,7 +2,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use clap::builder::BoolishValueParser;
 use clap::{ArgGroup, Args, Subcommand};
 use meridian_connect::target::Target;
 use meridian_sdk::SdkError;
@@ -66,7 +65,7 @@ pub struct Set {
     #[arg(long, value_name = "SIZE", value_parser = parse_limit)]
     limit: Option<Limit>,
     /// Whether to compress events on the link: on or off.
-    #[arg(long, value_name = "on|off", value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    #[arg(long, value_name = "on|off", value_parser = parse_compression)]
     compression: Option<bool>,
     #[command(flatten)]
     change: Change,
@@ -93,6 +92,14 @@ fn parse_limit(text: &str) -> Result<Limit, String> {
     match text {
         "none" | "unlimited" => Ok(Limit(None)),
         _ => parse_bytes(text.strip_suffix("/s").unwrap_or(text)).map(|bytes| Limit(Some(bytes))),
+    }
+}
+
+fn parse_compression(text: &str) -> Result<bool, String> {
+    match text {
+        "on" | "true" => Ok(true),
+        "off" | "false" => Ok(false),
+        _ => Err("expected on or off; a compressed link always uses zstd".to_owned()),
     }
 }
 

@@ -99,7 +99,8 @@ impl Admin {
             return Err(ApiError::new(
                 Reason::CatalogRefused,
                 format!(
-                    "region {:?} does not exist in this cluster; the regions are: {}",
+                    "region {:?} does not exist in this cluster; the regions are: {}. Correct node.region, or first \
+                     add the region with `meridian region add`",
                     request.region,
                     names.join(", ")
                 ),

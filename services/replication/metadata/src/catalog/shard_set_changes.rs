@@ -238,9 +238,14 @@ pub(super) fn update_stream_set(
         return check_min_regions(catalog, name, settings, &current_regions);
     }
     let Some(set @ ShardSetRow { users: SetUsers::Streams(ids), .. }) = set.as_deref() else {
+        let tenant_hint = match tenant_set(catalog, stream.tenant) {
+            Some(_) => ". To change the regions of the whole tenant, use `meridian tenant update`",
+            None => "",
+        };
         return Err(placement_error(format!(
             "cannot change the regions or priority of stream {name}: it was created without either, so it shares its \
-             shards with other streams. Create a new stream with `--regions` or `--priority`, and copy the events"
+             shards with other streams. Create a new stream with `--regions` or `--priority`, and copy the \
+             events{tenant_hint}"
         )));
     };
     let streams: Vec<Arc<StreamRow>> = ids.iter().filter_map(|id| catalog.stream(*id).cloned()).collect();

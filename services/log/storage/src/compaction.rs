@@ -1,8 +1,8 @@
 //! Compacts a mostly dead volume file: live frames are rewritten, and checkpoints replace the dead ones.
 //!
 //! Compaction yields entries to write and, once they are synced, index updates. The file may be released only after the
-//! index is durable ([`WriterHandle::release`](crate::WriterHandle::release)). A file that is damaged, or holds frames
-//! that are not durably applied, is never compacted.
+//! index is durable ([`WriterHandle::release`](crate::WriterHandle::release)). A file is not compacted while it holds
+//! frames that are not durably applied or that await repair, or if damage may hide some of its entries.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
@@ -80,16 +80,16 @@ impl Compaction {
         let mut frames_by_shard: BTreeMap<ShardId, BTreeMap<Seq, (FrameHeader, FrameLocation)>> =
             BTreeMap::new();
         let mut location_cache = LocationCache { index, prefetched_locations: HashMap::new() };
-        // Do not compact a file that has any damage, because the scan may have missed live frames in the damaged part.
+        // Do not compact a file that is damaged outside its payloads, because the scan may have missed live frames.
         let Ok(file_header) = &scanned_file.header else { return Ok(None) };
-        let is_intact = |(round, number): (&ScannedRound, u64)| {
-            round.is_intact && round.unreadable_entries() == 0 && round.header.round_number == number
+        let is_fully_scanned = |(round, number): (&ScannedRound, u64)| {
+            round.has_intact_headers && round.unreadable_entries() == 0 && round.header.round_number == number
         };
-        if !scanned_file.rounds.iter().zip(file_header.first_round..).all(is_intact) {
+        if !scanned_file.rounds.iter().zip(file_header.first_round..).all(is_fully_scanned) {
             return Ok(None);
         }
         for entry in scanned_file.rounds.iter().flat_map(|round| &round.entries) {
-            let ScannedEntry::Frame { header, location, .. } = entry else { continue };
+            let ScannedEntry::Frame { header, location, is_intact, .. } = entry else { continue };
             let shard = header.shard_id();
             if index.durable_mark(shard).is_none_or(|mark| mark.seq < header.last_seq()) {
                 // A frame beyond the log end was truncated and never replaced. This copy can never become live again,
@@ -99,8 +99,12 @@ impl Compaction {
                 }
                 return Ok(None);
             }
-            // If the index points elsewhere, the frame was rewritten, truncated or dropped.
+            // If the index points elsewhere, the frame was rewritten, repaired, truncated, erased or dropped.
             if location_cache.location(shard, header.seq)? == Some(*location) {
+                // A repair moves the frame, so this one still awaits its repair.
+                if !is_intact {
+                    return Ok(None);
+                }
                 frames_by_shard.entry(shard).or_default().insert(header.seq, (*header, *location));
             }
         }

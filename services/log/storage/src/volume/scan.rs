@@ -5,6 +5,7 @@
 use meridian_types::ShardId;
 
 use super::file_header::{FileHeader, FileHeaderError};
+use super::integrity::RoundIntegrity;
 use crate::aligned::BLOCK_BYTES;
 use crate::frame::{FRAME_HEADER_BYTES, FrameHeader};
 use crate::identity::VolumeSecret;
@@ -26,6 +27,8 @@ pub struct ScannedRound {
     pub header: RoundHeader,
     /// Whether the CRC of the entries matches.
     pub is_intact: bool,
+    /// Whether the CRC proves that all records and frame headers are intact, so that any damage is in frame payloads.
+    pub has_intact_headers: bool,
     /// The entries that could be parsed.
     pub entries: Vec<ScannedEntry>,
 }
@@ -108,7 +111,10 @@ impl ScannedRound {
         let body = &bytes[body_start..body_end];
         let seed = CrcSeed::new(secret, header.generation);
         let is_intact = body.len() == header.body_len as usize && seed.crc(body) == header.body_crc;
-        Self { header, is_intact, entries: parse_entries(body, body_start as u64, file, is_intact) }
+        let has_intact_headers = is_intact
+            || RoundIntegrity::classify_damaged(&header, seed, body) == RoundIntegrity::PayloadsDamaged;
+        let entries = parse_entries(body, body_start as u64, file, is_intact);
+        Self { header, is_intact, has_intact_headers, entries }
     }
 }
 

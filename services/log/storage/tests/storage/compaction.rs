@@ -13,6 +13,7 @@ use meridian_storage::index::{
     CompactionResult, FrameEffects, Index, MAX_RECENT_BATCHES, MemoryKeyValue, ProducerBatch, ProducerState,
     RecentBatch,
 };
+use meridian_storage::volume::file_name;
 use meridian_storage::{
     ChainHash, Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameHeader, FrameKind, FrameLocation,
     PendingReplayPoints, PowerLossMode, RecoveredVolume, ReplayPoint, SimDisk, StateRow, Volume,
@@ -177,6 +178,50 @@ fn truncated_frames_do_not_pin_file() {
     assert_eq!(harness.coverage.released_files, 1);
     drop(volume);
     assert!(harness.recover().log_ends().get(&removed_shard()).is_none_or(|end| *end == Seq::ZERO));
+}
+
+#[test]
+fn file_with_corrupt_payload_is_compacted_only_after_repair() {
+    let (mut harness, mut volume, frame, location) = seal_first_file();
+    let last_byte = location.byte_offset + u64::from(location.len) - 1;
+    assert!(harness.disk.flip_bits(&file_name(location.file_number), last_byte, 1));
+    harness.compact(&mut volume, 1).expect("compact");
+    assert_eq!(harness.coverage.compacted_files, 0, "the frame awaits its repair");
+
+    harness.repair(&mut volume, &frame);
+    harness.compact(&mut volume, 1).expect("compact");
+    assert!(volume.reader().scan(location.file_number).expect("scan file").is_none());
+    drop(volume);
+    // Recovery checks that no damage remains, and that every frame reads back unchanged.
+    harness.recover();
+}
+
+/// A corrupt frame header hides the later entries of its round, which may be live.
+#[test]
+fn file_with_corrupt_frame_header_is_not_compacted() {
+    let (mut harness, mut volume, frame, location) = seal_first_file();
+    assert!(harness.disk.flip_bits(&file_name(location.file_number), location.byte_offset + 16, 1));
+    harness.repair(&mut volume, &frame);
+    harness.compact(&mut volume, 1).expect("compact");
+    assert!(volume.reader().scan(location.file_number).expect("scan file").is_some());
+}
+
+/// Fills a volume's first file and makes it overdue for compaction. Also returns a live frame in that file.
+fn seal_first_file() -> (Harness, Volume, Frame, FrameLocation) {
+    let mut harness = Harness::new(7, Coverage::default());
+    let mut volume = harness.recover();
+    harness.append(&mut volume).expect("append");
+    let (file, _) = volume.reader().write_position();
+    while volume.reader().write_position().0 == file {
+        harness.append(&mut volume).expect("append");
+    }
+    harness.index.mark_file_overdue(file).expect("an index");
+    let has_events = |frame: &&Frame| frame.header.kind == FrameKind::Events && !frame.payload.is_empty();
+    let frame = harness.logs.values().flatten().find(has_events).expect("a frame").clone();
+    let location = harness.index.location(frame.header.shard_id(), frame.header.seq).expect("an index");
+    let location = location.expect("a place");
+    assert_eq!(location.file_number, file);
+    (harness, volume, frame, location)
 }
 
 /// A replay point (where recovery may start) is never saved if frames before the point were truncated instead of
@@ -419,6 +464,13 @@ impl Harness {
 
     fn apply_frame(&mut self, frame: &Frame, location: FrameLocation) {
         self.index.apply(frame.header.shard_id(), &[frame_effects(frame, location)]).expect("apply frame");
+    }
+
+    /// Writes a new copy of an applied frame, as a repair does.
+    fn repair(&self, volume: &mut Volume, frame: &Frame) {
+        let locations = volume.write_round(&[Entry::Moved(frame.clone())]).expect("write round");
+        let moved_frame = (frame.header, locations[0].expect("a place"));
+        self.index.relocate_frames(frame.header.shard_id(), &[moved_frame]).expect("an index");
     }
 
     /// Trims a stream's lanes down to their newest events.

@@ -89,7 +89,6 @@ fn marker_never_reaches_an_excluded_region() {
     assert_eq!(report["excluded_regions"][0]["status"], "empty", "{report}");
     let _ = run_at(&cluster, "us", "consume secret --until-caught-up").failed_with(&["restricted to eu, uk"]);
 
-    // uk could not finish an erasure, because a volume file that was ever damaged is not compacted.
     let _ = run_at(&cluster, "us", "stream update secret --regions uk --wait").assert_success();
     for (node, has_secret) in [("us", false), ("uk", true), (new_eu.as_str(), false)] {
         wait_until_on_disk(&cluster, node, PUBLIC);

@@ -597,7 +597,7 @@ impl ShardHost {
     }
 
     /// Waits until no file of this node holds a frame or state row of `shards`, which must be erased already.
-    /// [`ShardHost::run_cleaner`] must be running. Never returns while such a file is damaged.
+    /// [`ShardHost::run_cleaner`] must be running. Waits for as long as damage prevents such a file's compaction.
     ///
     /// # Errors
     /// The volume or the index cannot be read or written. The call can be repeated.
@@ -624,8 +624,9 @@ impl ShardHost {
                 warn_at = Instant::now() + PURGE_WARNING_INTERVAL;
                 tracing::warn!(
                     file,
-                    "a volume file still holds events that this region must erase. A corrupt file is never \
-                     compacted: run `meridian disk check`, and replace the node if the file is damaged"
+                    "a volume file still holds events that this region must erase, and may be corrupt. Run \
+                     `meridian verify` on the other streams to repair their events. If the file remains and \
+                     `meridian disk check` reports it as damaged, replace the node"
                 );
             }
             self.trigger_cleanup();

@@ -8,7 +8,8 @@ use std::time::Duration;
 use meridian_shard::{CleanerConfig, DiskFullPolicy, OpenError, Publish};
 use meridian_storage::Disk;
 use meridian_storage::index::MemoryKeyValue;
-use meridian_types::{Offset, Partition, ShardId, ShardNo, StreamId};
+use meridian_storage::volume::file_name;
+use meridian_types::{Offset, Partition, Seq, ShardId, ShardNo, StreamId};
 
 use crate::node::{LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, partition_in_shard, runtime};
 
@@ -118,6 +119,22 @@ fn erases_a_running_shard() {
         erase_and_purge(process).await;
         assert!(handle.read_committed_mark().await.is_err(), "a handle must not keep the shard running");
         assert_only_own_shard_remains(process).await;
+    });
+    assert_stays_erased(&mut node);
+}
+
+#[test]
+fn erases_a_shard_with_a_corrupt_event() {
+    let mut node = SimNode::new(3);
+    run_process(&mut node, async |node, process| {
+        publish_to_both_shards(process).await;
+        let handle = process.host.get(SET_SHARD).expect("an open shard");
+        handle.watch_progress().wait_for(|now| now.applied == now.appended_seq).await.expect("a task");
+        let location = process.index.location(SET_SHARD, Seq(10)).expect("an index").expect("a frame");
+        let last_byte = location.byte_offset + u64::from(location.len) - 1;
+        assert!(node.disk.flip_bits(&file_name(location.file_number), last_byte, 1));
+        node.erased_shards.lock().push(SET_SHARD.no);
+        erase_and_purge(process).await;
     });
     assert_stays_erased(&mut node);
 }

@@ -131,7 +131,7 @@ impl Catalog {
         match change {
             Change::Genesis(genesis) => self.bootstrap(genesis, at),
             Change::CreateStream(request) => self.create_stream(request, at),
-            Change::UpdateStream(update) => self.update_stream(update),
+            Change::UpdateStream(update) => self.update_stream(update, at),
             Change::DeleteStream(id) => self.delete_stream(id, at),
             Change::TrimStream(trim_cursor) => self.trim_stream(&trim_cursor),
             Change::RecordTrimTimes(times) => self.record_trim_times(times),
@@ -203,7 +203,9 @@ impl Catalog {
                 let (tenant, settings) = (source.tenant, settings.placed_like(&source.settings));
                 return self.insert_stream(CreateStream { tenant, name, settings }, Some(&source), at);
             }
-            ShardSetChange::RestrictTenant { tenant, regions } => restrict_tenant(self, tenant, &regions)?,
+            ShardSetChange::RestrictTenant { tenant, regions } => {
+                restrict_tenant(self, tenant, &regions, at)?
+            }
             ShardSetChange::SetDefaultShardCount(count) => set_default_shard_count(self, count)?,
             ShardSetChange::FinishDraining { set, region, version } => {
                 finish_draining(self, set, region, version)
@@ -277,7 +279,7 @@ impl Catalog {
         Ok(Outcome::StreamCreated { stream, created: true })
     }
 
-    fn update_stream(&mut self, update: UpdateStream) -> Reply {
+    fn update_stream(&mut self, update: UpdateStream, at: Timestamp) -> Reply {
         let UpdateStream { id, settings, expected_version } = update;
         self.check_settings(&settings)?;
         let stream = self.require_user_stream(id)?;
@@ -307,7 +309,7 @@ impl Catalog {
             return Ok(Outcome::StreamUpdated(stream));
         }
         check_stream_quota(self, stream.tenant, 0, settings.partitions - stream.settings.partitions)?;
-        update_stream_set(self, &stream, &settings)?;
+        update_stream_set(self, &stream, &settings, at)?;
         update_partition_count(self, stream.tenant, stream.settings.partitions, settings.partitions);
         let mut past_partition_counts = stream.past_partition_counts.clone();
         if settings.partitions > stream.settings.partitions {

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use meridian_types::{RegionId, Seq, ShardId, ShardNo, TenantId, counted};
+use meridian_types::{RegionId, Seq, ShardId, ShardNo, TenantId, Timestamp, counted};
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error};
 use super::region_state::RegionState;
@@ -197,7 +197,7 @@ pub fn check_removal(
         }
         if !discard_history
             && !has_never_started(catalog, region)
-            && !remaining.iter().any(|other| retains_as_much(other, region, stream))
+            && !remaining.iter().any(|other| retains_as_much(other, region, stream, None))
         {
             return reject(format!(
                 "it retains older events of {} than any other region, because of a retention override or \
@@ -210,13 +210,20 @@ pub fn check_removal(
     Ok(())
 }
 
-/// Whether `other` is set up to retain every event of the stream that `region` retains.
-pub(super) fn retains_as_much(other: &RegionRow, region: &RegionRow, stream: &StreamRow) -> bool {
+/// Whether `other` is set up to retain every event of the stream that `region` retains. If `now` is given, events that
+/// have expired in `region` by then do not count.
+pub(super) fn retains_as_much(
+    other: &RegionRow,
+    region: &RegionRow,
+    stream: &StreamRow,
+    now: Option<Timestamp>,
+) -> bool {
     let limits = |row: &RegionRow| {
         let (millis, bytes) = stream.settings.retention_in(&row.name);
         let first_time = row.history_from.map_or(stream.created_at, |time| time.max(stream.created_at));
         (millis.unwrap_or(u64::MAX), bytes.unwrap_or(u64::MAX), first_time)
     };
     let ((other_millis, other_bytes, other_first), (millis, bytes, first)) = (limits(other), limits(region));
-    other_millis >= millis && other_bytes >= bytes && other_first <= first
+    let first_unexpired = now.map_or(first, |now| first.max(Timestamp(now.0.saturating_sub(millis))));
+    other_millis >= millis && other_bytes >= bytes && other_first <= first_unexpired
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use meridian_types::limits::{SET_SHARDS, SHARDS};
 use meridian_types::{
-    NodeId, Priority, RegionId, RegionName, ShardNo, ShardRange, StreamId, TenantId, counted, listed,
+    NodeId, Priority, RegionId, RegionName, ShardNo, ShardRange, StreamId, TenantId, Timestamp, counted,
+    listed,
 };
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
@@ -103,19 +104,24 @@ fn check_min_regions(
 }
 
 /// Checks that a stream with the regions `regions` keeps a region that retains as much of its history as any that leaves.
-fn check_history(catalog: &Catalog, stream: &StreamRow, regions: &Regions) -> Result<(), CatalogError> {
+fn check_history(
+    catalog: &Catalog,
+    stream: &StreamRow,
+    regions: &Regions,
+    now: Timestamp,
+) -> Result<(), CatalogError> {
     let (Some(regions), Some(set)) = (regions, catalog.set_of(stream)) else { return Ok(()) };
     let remaining = lasting_regions(catalog, regions);
     let is_covered = |region: &RegionRow| {
         let mut others = remaining.iter().filter_map(|id| catalog.region(*id));
-        others.any(|other| retains_as_much(other, region, stream))
+        others.any(|other| retains_as_much(other, region, stream, Some(now)))
     };
     let is_leaving = |id: RegionId| catalog.may_store(id, set.id()) && !regions.contains(&id);
     match catalog.live_regions().find(|row| is_leaving(row.id) && !is_covered(row)) {
         Some(region) => Err(placement_error(format!(
             "cannot remove region {} from stream {}: the remaining regions ({}) lack the stream's older events, because \
              of a retention override or because they were added with --from. Keep a region that has the events, change \
-             the override first, or copy the events to a new stream",
+             the override first, wait until the events expire, or copy them to a new stream",
             region.name,
             stream.name,
             region_names(catalog, &remaining)
@@ -230,6 +236,7 @@ pub(super) fn update_stream_set(
     catalog: &mut Catalog,
     stream: &StreamRow,
     settings: &StreamSettings,
+    now: Timestamp,
 ) -> Result<(), CatalogError> {
     let (name, set) = (stream.name.as_str(), catalog.set_of(stream).cloned());
     let has_same_regions = settings.regions == stream.settings.regions;
@@ -261,7 +268,7 @@ pub(super) fn update_stream_set(
         false => stream_regions(catalog, name, resolve_regions(catalog, &settings.regions)?, &allowed)?,
     };
     check_min_regions(catalog, name, settings, &regions)?;
-    check_history(catalog, stream, &regions)?;
+    check_history(catalog, stream, &regions, now)?;
     let dead_letter_streams = || streams.iter().skip(1);
     dead_letter_streams()
         .try_for_each(|row| check_min_regions(catalog, row.name.as_str(), &row.settings, &regions))?;
@@ -280,6 +287,7 @@ pub(super) fn restrict_tenant(
     catalog: &mut Catalog,
     tenant: TenantId,
     names: &BTreeSet<RegionName>,
+    now: Timestamp,
 ) -> Result<bool, CatalogError> {
     let Some(row) = catalog.tenant(tenant).filter(|row| row.id != TenantId::SYSTEM).cloned() else {
         let message = format!("cannot restrict tenant {tenant}: it does not exist, or is the system tenant");
@@ -316,7 +324,7 @@ pub(super) fn restrict_tenant(
         let requested = requested.and_then(|own_set| active_regions(catalog, own_set));
         let regions = stream_regions(catalog, name, requested, &allowed)?;
         check_min_regions(catalog, name, &stream.settings, &regions)?;
-        check_history(catalog, stream, &regions)?;
+        check_history(catalog, stream, &regions, now)?;
         if let Some(own_set) = own_set {
             sets.push(with_regions(catalog, own_set, &regions, &format!("stream {name}"))?);
         }

@@ -164,6 +164,29 @@ fn last_complete_copy_is_never_erased() {
 }
 
 #[test]
+fn region_with_recent_history_suffices_once_older_events_have_expired() {
+    let mut catalog = three_regions();
+    let expiring = |regions: &[&str]| StreamSettings { retention_ms: Some(60_000), ..in_regions(regions) };
+    let old = create(&mut catalog, "old", expiring(&["eu", "uk"])).unwrap().id;
+    let from = Some(Timestamp(9));
+    let uk = RegionRow { history_from: from, added_at: from, ..region_row(3, "uk") };
+    catalog.regions.insert_mut(UK, Arc::new(uk));
+    let mut apply_at = |ms, change| stream_of(catalog.apply(command_at(ms, change)));
+    let leave_eu = |id| {
+        let settings = expiring(&["uk"]);
+        Change::UpdateStream(UpdateStream { id, settings, expected_version: None })
+    };
+
+    let (name, settings) = (StreamName::new("new").unwrap(), expiring(&["eu", "uk"]));
+    let create_new = Change::CreateStream(CreateStream { tenant: TenantId::DEFAULT, name, settings });
+    let new = apply_at(10, create_new).unwrap().id;
+    apply_at(11, leave_eu(new)).unwrap();
+
+    assert_rejected(apply_at(60_008, leave_eu(old)), "lack the stream's older events");
+    apply_at(60_009, leave_eu(old)).unwrap();
+}
+
+#[test]
 fn stream_keeps_a_lasting_region_that_retains_its_history() {
     let mut catalog = three_regions();
     let short = RegionRetention { retention_ms: Some(60_000), retention_bytes: None };

@@ -3,7 +3,7 @@
 //! A restore never widens a restriction. It drops the regions that the cluster lacks. Only a stream or tenant that the
 //! operator has created with other regions can take the data elsewhere.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use meridian_sdk::residency::active_regions;
@@ -106,6 +106,22 @@ impl RestoreRegions {
             }
         }
     }
+
+    /// Checks that a new stream, with the `settings` that [`Self::place_stream`] has adapted, has enough regions for its
+    /// `min_regions`.
+    pub fn check_min_regions(&self, tenant: &str, settings: &v1::StreamSettings) -> Result<(), String> {
+        let regions = own_regions(settings).or(self.cluster_tenants.get(tenant));
+        let regions: BTreeSet<&String> = regions.unwrap_or(&self.cluster_regions).iter().collect();
+        if regions.len() >= settings.min_regions as usize {
+            return Ok(());
+        }
+        Err(format!(
+            "the stream has min-regions {}, but would be stored in only {}; first create it with a lower \
+             --min-regions, or add a region",
+            settings.min_regions,
+            meridian_types::counted(regions.len(), "region")
+        ))
+    }
 }
 
 #[cfg(test)]
@@ -121,6 +137,22 @@ mod tests {
             regions: Some(v1::StreamRegions { names: names(regions) }),
             ..Default::default()
         }
+    }
+
+    #[test]
+    fn new_stream_needs_enough_regions_for_its_min_regions() {
+        let regions = RestoreRegions {
+            cluster_regions: names("us,us,eu"),
+            cluster_tenants: [("shop".to_owned(), names("eu"))].into(),
+            ..RestoreRegions::default()
+        };
+        let is_accepted = |tenant: &str, own_regions: &str, min_regions: u32| {
+            let planned = v1::StreamSettings { min_regions, ..settings(own_regions) };
+            regions.check_min_regions(tenant, &planned).is_ok()
+        };
+        assert!(is_accepted("default", "", 2) && is_accepted("shop", "", 1));
+        assert!(!is_accepted("default", "", 3), "two nodes of a region count once");
+        assert!(!is_accepted("default", "eu", 2) && !is_accepted("shop", "", 2));
     }
 
     #[test]

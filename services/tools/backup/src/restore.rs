@@ -260,6 +260,11 @@ pub async fn plan_restore(
         {
             state = StreamState::Conflict(reason);
         }
+        if state == StreamState::New
+            && let Err(reason) = regions.check_min_regions(&tenant, &settings)
+        {
+            state = StreamState::Conflict(reason);
+        }
         streams.push(StreamPlan {
             tenant,
             name,
@@ -397,7 +402,7 @@ fn conflict_message(conflicts: &[String], has_several_streams: bool) -> String {
         "Restore the stream under another name with --stream and --as"
     };
     format!(
-        "cannot restore: the backup conflicts with existing streams; nothing was changed.\n{}\n{advice}",
+        "cannot restore: the backup conflicts with the cluster's streams or regions; nothing was changed.\n{}\n{advice}",
         conflicts.join("\n")
     )
 }

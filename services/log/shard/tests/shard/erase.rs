@@ -9,7 +9,7 @@ use meridian_shard::{CleanerConfig, DiskFullPolicy, OpenError, Publish};
 use meridian_storage::Disk;
 use meridian_storage::index::MemoryKeyValue;
 use meridian_storage::volume::file_name;
-use meridian_types::{Offset, Partition, Seq, ShardId, ShardNo, StreamId};
+use meridian_types::{Lane, Offset, Partition, ShardId, ShardNo, StreamId};
 
 use crate::node::{LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, partition_in_shard, runtime};
 
@@ -130,7 +130,9 @@ fn erases_a_shard_with_a_corrupt_event() {
         publish_to_both_shards(process).await;
         let handle = process.host.get(SET_SHARD).expect("an open shard");
         handle.watch_progress().wait_for(|now| now.applied == now.appended_seq).await.expect("a task");
-        let location = process.index.location(SET_SHARD, Seq(10)).expect("an index").expect("a frame");
+        let lane = Lane { stream: StreamId(2), partition: SET_PARTITION, origin: LOCAL_ORIGIN };
+        let frame = process.index.find_frame(lane, Offset::ZERO).expect("an index");
+        let location = frame.expect("a frame").location;
         let last_byte = location.byte_offset + u64::from(location.len) - 1;
         assert!(node.disk.flip_bits(&file_name(location.file_number), last_byte, 1));
         node.erased_shards.lock().push(SET_SHARD.no);

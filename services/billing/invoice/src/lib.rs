@@ -30,6 +30,7 @@ pub use draft::{
 };
 pub use explain::LineExplainer;
 pub use files::{InvoiceFile, render};
+pub use meridian_rating::RateCard;
 pub use opening_balance::{check_opening_balance, opening_balance};
 pub use reconcile::reconcile;
 pub use replay::replay;

@@ -66,6 +66,9 @@ pub async fn run(args: Args) -> Outcome {
     .await
     .map_err(to_failure)?;
     print_omissions(&plan.gap_messages);
+    for warning in &plan.billing_warnings {
+        eprintln!("warning: {}", human::escape_control_chars(warning));
+    }
     if args.dry_run {
         return print_plan(&plan, args.source.json);
     }

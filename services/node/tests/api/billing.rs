@@ -666,7 +666,27 @@ async fn invoice_and_usage_survive_adding_and_removing_a_region() {
         .await;
     us.wait_for_region_state("eu", v1::RegionState::Removed).await;
     assert_replays(&us).await;
+    caller.put_rate_card("regional", &format!("{RATE_CARD}region = \"eu\"")).await.unwrap();
     wait_until("the removed region's usage remains", async || is_metered_only_in_eu().await).await;
     let regions = rpc!(caller, get_metering, GetMeteringRequest {}).unwrap().regions;
     assert_eq!(regions.iter().map(|region| region.region.as_str()).collect::<Vec<_>>(), ["us"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restored_rate_card_keeps_price_for_unknown_region() {
+    let node = TestNode::start_mid_month(|_| {}).await;
+    let caller = Caller(&node, None);
+    let text = format!("{RATE_CARD}region = \"eu\"\n");
+    rpc!(
+        caller,
+        put_rate_card,
+        PutRateCardRequest { name: "list".into(), text: text.clone(), allow_unknown_regions: true }
+    )
+    .unwrap();
+    assert!(!caller.put_rate_card("list", &text).await.unwrap().changed);
+    let extended = format!("{text}\n[[period]]\nfrom = 2999-01-01\n");
+    assert!(caller.put_rate_card("list", &extended).await.unwrap().changed);
+    let misspelt = text.replace("\"eu\"", "\"ue\"");
+    assert_reason(caller.put_rate_card("list", &misspelt).await, Reason::BadRateCard, "another region");
+    assert_reason(caller.put_rate_card("other", &text).await, Reason::BadRateCard, "another card");
 }

@@ -163,7 +163,15 @@ impl Admin {
         text: &str,
         dry_run: bool,
     ) -> Result<v1::PutRateCardResponse, SdkError> {
-        let request = v1::PutRateCardRequest { name: name.to_owned(), text: text.to_owned(), dry_run };
+        let (name, text) = (name.to_owned(), text.to_owned());
+        self.send_rate_card(v1::PutRateCardRequest { name, text, dry_run, allow_unknown_regions: false })
+            .await
+    }
+
+    async fn send_rate_card(
+        &self,
+        request: v1::PutRateCardRequest,
+    ) -> Result<v1::PutRateCardResponse, SdkError> {
         call!(self.call_billing_service, put_rate_card, request)
     }
 
@@ -371,7 +379,10 @@ impl Resource for v1::RateCard {
     }
 
     async fn create(&self, admin: &Admin) -> Result<(), SdkError> {
-        admin.put_rate_card(&self.name, &self.text, false).await.map(drop)
+        // The card may come from a cluster with other regions.
+        let (name, text) = (self.name.clone(), self.text.clone());
+        let request = v1::PutRateCardRequest { name, text, dry_run: false, allow_unknown_regions: true };
+        admin.send_rate_card(request).await.map(drop)
     }
 }
 

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use meridian_invoice::RateCard;
 use meridian_sdk::{Admin, Client, ClientOptions, Resource, SdkError, v1};
 use meridian_types::TenantName;
 use meridian_types::settings::{MeteringWindow, Setting};
@@ -191,6 +192,24 @@ impl Terms {
             .chain(self.quotas.iter().map(|quota| &quota.tenant).filter(|tenant| !tenant.is_empty()))
     }
 
+    /// Returns a warning for each region that a rate card prices, but that is not among the cluster's `regions`.
+    pub fn unknown_region_warnings(&self, regions: &[v1::Region]) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for row in &self.rate_cards {
+            let Ok(card) = RateCard::parse(&row.text) else { continue };
+            for region in card.regions() {
+                if regions.iter().all(|known| known.name != region) {
+                    warnings.push(format!(
+                        "rate card {} has a price for region {region}, which this cluster does not have; check \
+                         that the card also prices this cluster's regions, because usage without a price is free",
+                        row.name
+                    ));
+                }
+            }
+        }
+        warnings
+    }
+
     fn has_metered_quota(&self) -> bool {
         self.quotas.iter().any(|quota| quota.stored_bytes.or(quota.mirrored_bytes).is_some())
     }
@@ -239,6 +258,19 @@ mod tests {
         );
         assert_eq!(config("1").without(&Terms::default()), config("1"));
         assert_eq!(config("1").of_tenant("lab").count(), TermsBack { quotas: 1, ..Default::default() });
+    }
+
+    #[test]
+    fn warns_about_price_for_unknown_region() {
+        let terms = config(
+            "currency = \"EUR\"\n[[period]]\nfrom = 2020-01-01\n[[period.price]]\nmeter = \"ingress\"\n\
+             region = \"eu\"\nunit = \"B\"\nprice = 0.01\n",
+        );
+        let warnings_in = |name: &str| {
+            terms.unknown_region_warnings(&[v1::Region { name: name.into(), ..Default::default() }])
+        };
+        assert!(warnings_in("eu").is_empty());
+        assert!(warnings_in("us")[0].starts_with("rate card list has a price for region eu,"));
     }
 
     #[test]

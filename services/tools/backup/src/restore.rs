@@ -55,6 +55,8 @@ pub struct RestorePlan {
     pub grant_count: usize,
     /// The numbers of organisations, quotas, budgets and rate cards to restore.
     pub billing_counts: TermsBack,
+    /// Warnings about the rate cards to restore.
+    pub billing_warnings: Vec<String>,
     /// The number of consumer groups and work queues in the selected streams.
     pub group_count: usize,
     /// Messages that describe which events of the selected streams are missing from the backup, and why.
@@ -279,6 +281,8 @@ pub async fn plan_restore(
     if let Some(terms) = manifest.terms.take() {
         manifest.terms = Some(Box::pin(terms.missing_from_cluster(client, idle_timeout)).await?);
     }
+    let billing_warnings =
+        manifest.terms.iter().flat_map(|terms| terms.unknown_region_warnings(&topology.regions)).collect();
     let access = manifest.access.as_ref();
     let iter_groups = || manifest.streams.iter().flat_map(|stream_entry| &stream_entry.groups);
     Ok(RestorePlan {
@@ -292,6 +296,7 @@ pub async fn plan_restore(
         service_account_count: access.map_or(0, |access| access.service_accounts.len()),
         grant_count: access.map_or(0, |access| access.grants.len()),
         billing_counts: manifest.terms.as_ref().map(Terms::count).unwrap_or_default(),
+        billing_warnings,
         skips_conflicts: options.restores_only_missing_streams,
         tenants_to_restrict: regions.tenants_to_restrict,
         archive,

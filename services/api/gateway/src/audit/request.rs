@@ -463,7 +463,7 @@ mod tests {
         let text = "x".repeat(60_000);
         let expected =
             json!({ "bytes": 60_000, "blake3": blake3::hash(text.as_bytes()).to_string(), "dry_run": false });
-        let card = v1::PutRateCardRequest { name: "list".into(), text, dry_run: false };
+        let card = v1::PutRateCardRequest { name: "list".into(), text, ..Default::default() };
         assert_eq!(summarise_call("BillingService/PutRateCard", &card).details, expected);
     }
 
@@ -505,8 +505,17 @@ mod tests {
         const NO_OP_EXEMPT_METHODS: [&str; 5] =
             ["CreateApiKey", "DeleteStream", "CreateGroup", "DeleteGroup", "PutQueue"];
         for call in CALLS.iter().filter(|call| call.is_change) {
-            let verbs =
-                ["Create", "Delete", "Revoke", "Put", "Start", "Seal", "SetHome", "SetShardCount", "UpdateLink"];
+            let verbs = [
+                "Create",
+                "Delete",
+                "Revoke",
+                "Put",
+                "Start",
+                "Seal",
+                "SetHome",
+                "SetShardCount",
+                "UpdateLink",
+            ];
             let has_mutating_verb = verbs.iter().any(|verb| call.method().starts_with(verb));
             // An empty response decodes with every flag false, which means "nothing changed" only for methods that
             // create or delete.

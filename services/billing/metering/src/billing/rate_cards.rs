@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use meridian_metadata::catalog::{BillingChange, RateCardRow, check_name};
+use meridian_metadata::catalog::{BillingChange, Catalog, RateCardRow, check_name};
 use meridian_rating::RateCard;
 use meridian_types::listed;
 use meridian_wire::{ApiError, Reason, v1};
@@ -35,15 +35,19 @@ fn check_sealed_months(existing_row: &RateCardRow, new_card: &RateCard) -> Resul
 }
 
 /// Rejects a price for an unknown region, because a misspelt name would leave the intended region free of charge.
-fn reject_unknown_regions(name: &str, prices: &RateCard, regions: &[String]) -> Result<(), ApiError> {
-    let Some(unknown_region) =
-        prices.regions().into_iter().find(|region| regions.iter().all(|candidate| candidate != region))
-    else {
+/// Removed regions are known, and so are those of the card's current version, which may come from a backup.
+fn reject_unknown_regions(name: &str, prices: &RateCard, catalog: &Catalog) -> Result<(), ApiError> {
+    let regions: Vec<String> = catalog.regions().map(|row| row.name.to_string()).collect();
+    let current_card = catalog.billing().card(name).and_then(|row| RateCard::parse(&row.card.text).ok());
+    let priced_regions = current_card.as_ref().map(RateCard::regions).unwrap_or_default();
+    let is_known =
+        |region: &str| priced_regions.contains(region) || regions.iter().any(|known| known == region);
+    let Some(unknown_region) = prices.regions().into_iter().find(|region| !is_known(region)) else {
         return Ok(());
     };
     let error = format!(
         "the card has a price for region {unknown_region}, which does not exist in this cluster; use one of {}",
-        listed(regions)
+        listed(&regions)
     );
     Err(rate_card_error(Reason::BadRateCard, name, error))
 }
@@ -53,13 +57,14 @@ impl Billing {
         &self,
         request: v1::PutRateCardRequest,
     ) -> Result<v1::PutRateCardResponse, ApiError> {
-        let v1::PutRateCardRequest { name, text, dry_run } = request;
+        let v1::PutRateCardRequest { name, text, dry_run, allow_unknown_regions } = request;
         self.check_readable()?;
         check_name("a rate card", &name)?;
         let parsed_card =
             RateCard::parse(&text).map_err(|error| rate_card_error(Reason::BadRateCard, &name, error))?;
-        let regions: Vec<String> = self.catalog().state().regions().map(|row| row.name.to_string()).collect();
-        reject_unknown_regions(&name, &parsed_card, &regions)?;
+        if !allow_unknown_regions {
+            reject_unknown_regions(&name, &parsed_card, &self.catalog().state())?;
+        }
         let card =
             v1::RateCard { name, text, currency: parsed_card.currency().to_string(), ..Default::default() };
         retry_on_conflict(|| self.try_put_card(&card, &parsed_card, dry_run)).await

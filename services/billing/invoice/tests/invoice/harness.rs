@@ -116,8 +116,10 @@ pub fn organisation(id: u64, name: &str, card: &str, tenants: &[u32]) -> v1::Org
 pub struct TestCluster {
     pub ledger: Ledger,
     pub now: Timestamp,
-    frames_by_region: [Vec<Vec<u8>>; 2],
-    report_counts: [u64; 2],
+    /// The regions that seal usage windows.
+    live_regions: Vec<usize>,
+    frames_by_region: [Vec<Vec<u8>>; 3],
+    report_counts: [u64; 3],
     published_bytes: [u64; 5],
     billing_fact_count: u64,
     card_versions: std::collections::BTreeMap<String, u64>,
@@ -128,7 +130,8 @@ impl TestCluster {
     /// Creates a cluster on 1 January with one organisation, `acme` (id 1). The organisation owns the tenants `shop`
     /// and `search`, and uses the rate card `card`, stored under the name `list`.
     pub fn new(card: &str) -> Self {
-        let mut cluster = Self { now: day_start("01-01"), ..Self::default() };
+        let mut cluster =
+            Self { now: day_start("01-01"), live_regions: vec![US, EU_INDEX], ..Self::default() };
         cluster
             .add_billing_fact(Fact::Metering(v1::Metering { since_ms: cluster.now.0, window_ms: HOUR_MS }));
         for (id, name) in [(1, "us"), (2, "eu")] {
@@ -170,6 +173,18 @@ impl TestCluster {
         self.append_frame(US, Frame::Facts(v1::BillingFacts { facts: vec![fact] }));
     }
 
+    /// Adds the third region, and returns its index.
+    pub fn add_region(&mut self, name: &str) -> usize {
+        self.add_billing_fact(Fact::Region(v1::RegionFact { id: 3, name: name.to_owned() }));
+        self.live_regions.push(2);
+        2
+    }
+
+    pub fn remove_region(&mut self, region: usize) {
+        self.add_billing_fact(Fact::RegionRemoved(origin(region).region.0.into()));
+        self.live_regions.retain(|live_region| *live_region != region);
+    }
+
     pub fn put_organisation(&mut self, organisation: v1::Organisation) {
         self.add_billing_fact(Fact::Organisation(organisation));
     }
@@ -188,7 +203,7 @@ impl TestCluster {
     /// Advances the clock to the start of `day` and seals all earlier usage windows.
     pub fn advance_to(&mut self, day: &str) -> &mut Self {
         self.now = day_start(day);
-        for region in [US, EU_INDEX] {
+        for region in self.live_regions.clone() {
             let seal = v1::WindowSeal {
                 through_ms: self.now.0,
                 present_ms: self.now.0,

@@ -5,8 +5,8 @@ use meridian_wire::v1::billing_fact::Fact;
 use meridian_wire::{Message as _, v1};
 
 use crate::harness::{
-    LAB_TENANT, ONE_CENT_RATE_CARD, SHOP_TENANT_ID, TestCluster, US, cluster_with_two_invoices, day_start,
-    line_summaries, month, organisation,
+    EU_INDEX, LAB_TENANT, ONE_CENT_RATE_CARD, SHOP_TENANT_ID, TestCluster, US, cluster_with_two_invoices,
+    day_start, line_summaries, month, organisation,
 };
 
 fn replay_invoice(cluster: &TestCluster, invoice: &v1::Invoice) -> v1::CheckInvoiceResponse {
@@ -56,6 +56,32 @@ fn golden_invoice_has_correct_amounts() {
         "Adjustment for 2026-01: Credit: welcome 0.00",
     ];
     assert_eq!(line_summaries(&cluster_with_two_invoices().1), expected);
+}
+
+#[test]
+fn invoices_replay_across_months_with_added_and_removed_region() {
+    let eu_price =
+        "[[period.price]]\nmeter = \"requests\"\nregion = \"eu\"\nunit = \"request\"\nprice = 0.05\n";
+    let mut cluster = TestCluster::new(&format!("{ONE_CENT_RATE_CARD}{eu_price}"));
+    cluster.advance_to("01-10").report_requests(SHOP_TENANT_ID, 100);
+    cluster.report_stream_requests(EU_INDEX, day_start("01-10"), 20, 20);
+    let ap = cluster.advance_to("01-20").add_region("ap");
+    cluster.advance_to("01-21").report_stream_requests(ap, day_start("01-21"), 20, 3);
+    // The removed region never seals its last window, or the month.
+    cluster.advance_to("01-31").report_stream_requests(EU_INDEX, day_start("01-31"), 20, 4);
+    cluster.remove_region(EU_INDEX);
+    cluster.advance_to("02-02").report_stream_requests(ap, day_start("02-02"), 20, 50);
+    assert_eq!(cluster.ledger.sealed_through(), day_start("02-02"));
+
+    let january = cluster.seal_invoice(1, "01");
+    let february = cluster.advance_to("03-01").seal_invoice(1, "02");
+    // January has 103 requests at one cent, and 24 in `eu` at five cents.
+    for (invoice, total) in [(january, "2.23"), (february, "0.50")] {
+        assert_eq!(invoice.total, total, "{:?}", line_summaries(&invoice));
+        let result = replay_invoice(&cluster, &invoice);
+        assert!(result.differences.is_empty(), "{:?}", result.differences);
+        assert_eq!(result.replayed_digest, invoice.digest);
+    }
 }
 
 #[test]

@@ -439,6 +439,16 @@ mod tests {
         }
     }
 
+    /// `meridian backup create` wrote the golden file. Never regenerate it: existing backups must stay readable.
+    #[test]
+    fn format_2_matches_golden_file() {
+        let bytes = include_str!("../golden/manifest-2.json").trim_end().as_bytes();
+        let manifest = Manifest::from_bytes(bytes).unwrap();
+        assert_eq!(manifest.tenant_regions["shop"], ["us"]);
+        assert_eq!(manifest.streams[0].settings().unwrap().regions.unwrap().names, ["us"]);
+        assert_eq!(&manifest.to_bytes()[..], bytes);
+    }
+
     #[test]
     fn detects_newer_format_regardless_of_other_fields() {
         let text = String::from_utf8(manifest().to_bytes().to_vec()).unwrap();

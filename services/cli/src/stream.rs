@@ -324,6 +324,9 @@ async fn create(args: Create) -> Outcome {
         let status = if response.created { "created" } else { "already exists with these settings:" };
         eprintln!("stream {} {status}", row.name);
     }
+    if args.target.region_name().is_some() && row.regions.is_empty() {
+        regions::note_unrestricted(&admin, "stream", &row.name).await;
+    }
     if args.stream.contains('.')
         && let Ok(topology) = admin.topology().await
         && let Some(warning) =

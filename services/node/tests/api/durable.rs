@@ -1,5 +1,6 @@
 //! Tests that an event is acknowledged once it is stored in as many regions as the publisher or the stream requires.
 
+use meridian_types::{Clock as _, SystemClock};
 use meridian_wire::Reason::*;
 use meridian_wire::{ApiError, v1};
 
@@ -121,4 +122,23 @@ async fn stream_min_regions_overrides_publisher() {
         nodes[0].streams().create_stream(create_request("b", &three_region_settings)).await.unwrap_err(),
     );
     assert!(error.message.contains("number of regions in the cluster (us, eu)"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn await_durable_ignores_region_that_skipped_the_event() {
+    let us = TestNode::start().await;
+    us.create_stream("a", 1).await;
+    let one_event = || publish_request("a", vec![event_with_value("x")]);
+    let skipped = first_position(&us.publish(one_event()).await.unwrap());
+    let history_from_ms = SystemClock.now().0 + 1;
+    wait_until("the history starts", async || SystemClock.now().0 >= history_from_ms).await;
+    let copied = first_position(&us.publish(one_event()).await.unwrap());
+    let request = v1::AddRegionRequest { name: "eu".into(), history_from_ms, ..Default::default() };
+    let _eu = us.add_region_with(request).await;
+    us.wait_for_region_state("eu", v1::RegionState::Active).await;
+
+    let position = await_durable(&us, &copied, LONG_DEADLINE_MS).await.unwrap();
+    assert_eq!(stored_and_missing_regions(&position), (vec!["us", "eu"], 0));
+    let position = await_durable(&us, &skipped, SHORT_DEADLINE_MS).await.unwrap();
+    assert_eq!(stored_and_missing_regions(&position), (vec!["us"], 1));
 }

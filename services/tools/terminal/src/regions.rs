@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_sdk::SdkError;
 use meridian_sdk::residency::active_regions;
-use meridian_sdk::v1::StreamRegion;
 use meridian_sdk::v1::stream_region::State;
+use meridian_sdk::v1::{RegionState, StreamRegion};
+use meridian_sdk::{Admin, SdkError};
 
 use crate::exit::Failure;
 use crate::prompt;
@@ -27,13 +27,28 @@ pub fn states(regions: &[StreamRegion]) -> RegionStates {
     regions.iter().map(|row| (row.name.clone(), state_name(row))).collect()
 }
 
-/// Formats regions such as `eu, uk (erasing)`.
+/// Formats regions such as `eu, uk (being removed: erasing)`.
 pub fn describe(states: &RegionStates) -> String {
     let describe_region = |(name, state): (&String, &&str)| match *state {
         "active" => name.clone(),
+        state @ ("draining" | "erasing") => format!("{name} (being removed: {state})"),
+        "erased" => format!("{name} (removed: erased)"),
         state => format!("{name} ({state})"),
     };
     states.iter().map(describe_region).collect::<Vec<_>>().join(", ")
+}
+
+/// Notes that `--region` did not restrict a new stream or tenant, because the option is easily mistaken for
+/// `--regions`. Prints nothing if the cluster has only one region.
+pub async fn note_unrestricted(admin: &Admin, kind: &str, name: &str) {
+    let Ok(topology) = admin.topology().await else { return };
+    let states = topology.regions.iter().map(|row| row.state());
+    if states.filter(|state| !matches!(state, RegionState::Removed | RegionState::Witness)).count() > 1 {
+        eprintln!(
+            "meridian: note: {kind} {name} is stored in all regions; --region only selects the region to \
+             connect to. To restrict a {kind}, create it with --regions"
+        );
+    }
 }
 
 /// Asks for confirmation if a change from `current` to `requested` makes any region erase its copy of `subject`.
@@ -73,5 +88,17 @@ where
             reported = pending;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn describes_leaving_regions_as_removed() {
+        let rows = [("eu", "active"), ("sa", "draining"), ("uk", "erased")];
+        let states = RegionStates::from(rows.map(|(name, state)| (name.to_owned(), state)));
+        assert_eq!(describe(&states), "eu, sa (being removed: draining), uk (removed: erased)");
     }
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use meridian_metadata::catalog::{Membership, StreamRow};
-use meridian_mirror::DurabilityWaiter;
+use meridian_mirror::{DurabilityWaiter, HistoryLimit};
 use meridian_shard::Ack;
 use meridian_types::{Hlc, Lane, Offset, Seq, ShardId};
 use meridian_wire::{ApiError, Reason, v1};
@@ -166,11 +166,32 @@ impl Gateway {
                 "lane {lane} has no event at offset {offset}: the event was never written, or has been deleted"
             ))
         })?;
-        self.wait_for_regions(frame, request.regions, deadline).await;
+        let skipping_regions = self.regions_skipping_event(&row, lane, hlc);
         let mut position =
             v1::Position { lane: Some(lane.into()), offset: offset.0, hlc: hlc.0, ..v1::Position::default() };
-        self.set_durable_regions(&mut position, frame, request.regions);
-        Ok(v1::AwaitDurableResponse { position: Some(position) })
+        let mut required_reports = request.regions;
+        loop {
+            self.wait_for_regions(frame, required_reports, deadline).await;
+            position.regions = self.regions_storing_frame(frame);
+            // If this round's reports do not suffice, the next round waits for one more.
+            required_reports = position.regions.len() as u32 + 1;
+            position.regions.retain(|region| !skipping_regions.contains(region));
+            position.missing_regions = request.regions.saturating_sub(position.regions.len() as u32);
+            if position.missing_regions == 0 || Instant::now() >= deadline {
+                return Ok(v1::AwaitDurableResponse { position: Some(position) });
+            }
+        }
+    }
+
+    /// Returns the names of the regions whose history starts after an event. They report its frame as durable, but
+    /// store only a checkpoint in its place.
+    fn regions_skipping_event(&self, row: &StreamRow, lane: Lane, hlc: Hlc) -> Vec<String> {
+        let state = self.catalog().state();
+        let skipping_regions = state.all_regions().filter(|region| {
+            let limit = region.history_start().map(|start| HistoryLimit { region: region.id, start });
+            limit.is_some_and(|limit| limit.excludes(lane.origin, row.tenant, hlc))
+        });
+        skipping_regions.map(|region| region.name.to_string()).collect()
     }
 
     /// Returns the frame that contains an event, from any node that stores the lane.

@@ -52,4 +52,16 @@ fn restrictions_are_shown_verified_and_restored() {
     let widened = run_json("stream update orders --regions us,eu --region eu --wait --json");
     assert_eq!(widened["regions"], json!({ "us": "active", "eu": "active" }));
     assert!(run_ok("verify orders --wait 30s").contains("byte-identical in 2 regions"));
+
+    for (line, expects_note) in [
+        ("stream create a --region eu", true),
+        ("stream create b --region eu --regions eu", false),
+        ("stream create c", false),
+        ("tenant create lab --region eu", true),
+    ] {
+        let output = user.run(&on_cluster(line));
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{line}: {stderr}");
+        assert_eq!(stderr.contains("is stored in all regions"), expects_note, "{line}: {stderr}");
+    }
 }

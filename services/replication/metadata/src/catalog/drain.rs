@@ -49,8 +49,17 @@ pub fn check_drained(
         .filter(|node| reports.get(node).is_none_or(|report| report.revision < revision))
         .collect();
     if !silent_nodes.is_empty() {
+        let is_being_removed = catalog.region(region).is_some_and(|row| row.removal.is_some());
+        let remedy = if is_being_removed && silent_nodes.iter().any(|node| !reports.contains_key(node)) {
+            format!(
+                ". Start those nodes or, if the region will not return, run `meridian region remove {} --force`",
+                name(region)
+            )
+        } else {
+            String::new()
+        };
         return Err(format!(
-            "every node of region {} to confirm that it has stopped writing (not confirmed: {})",
+            "every node of region {} to confirm that it has stopped writing (not confirmed: {}){remedy}",
             name(region),
             listed(silent_nodes)
         ));

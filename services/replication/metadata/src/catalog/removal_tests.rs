@@ -164,6 +164,9 @@ fn drain_waits_for_every_node_transaction_and_frame() {
     let (us, eu) = (|| report(0, [0, 5, 5], false), || report(revision, [5; 3], false));
     assert_eq!(check(us(), eu()), Ok(()), "an active region's shards need no handover");
     assert!(check(us(), report(revision - 1, [5; 3], false)).unwrap_err().contains("not confirmed: 2"));
+    assert!(!check(us(), report(revision - 1, [5; 3], false)).unwrap_err().contains("--force"));
+    let unreachable = check_drained(&catalog, EU, revision, &[(NodeId(1), us())].into(), |_| true);
+    assert!(unreachable.unwrap_err().contains("`meridian region remove r2 --force`"));
     assert!(check(us(), report(revision, [5; 3], true)).unwrap_err().contains("open transactions"));
     for behind in [[5, 4, 5], [5, 5, 4]] {
         assert_eq!(

@@ -101,6 +101,9 @@ pub async fn run(command: Command) -> Outcome {
             };
             if was_created {
                 eprintln!("created tenant {name}");
+                if connection.target.region_name().is_some() && regions.is_empty() {
+                    regions::note_unrestricted(&admin, "tenant", &name).await;
+                }
             } else {
                 eprintln!("tenant {name} already exists");
             }

@@ -182,8 +182,8 @@ fn wait_for_index_format(cluster: &TestCluster, format: u32) {
 /// A line of `answers.ndjson`: a command, and the response of the Meridian release that wrote the archive.
 #[derive(serde::Deserialize)]
 struct RecordedCommand {
-    /// File with the caller's API key, relative to the cluster's directory.
-    key: String,
+    /// File with the caller's API key, relative to the cluster's directory. Absent if the cluster requires no key.
+    key: Option<String>,
     arguments: Vec<String>,
     code: i32,
     /// The JSON values that the command printed, without the fields that change with time.
@@ -218,7 +218,9 @@ fn check_recorded_commands(cluster: &TestCluster) {
             let mut command = Command::new(meridian_binary_path());
             command.args(&arguments).current_dir(cluster.path("."));
             command.env("MERIDIAN_CLUSTER", cluster.path("cluster.json"));
-            command.env("MERIDIAN_API_KEY_FILE", cluster.path(&recorded.key));
+            if let Some(key) = &recorded.key {
+                command.env("MERIDIAN_API_KEY_FILE", cluster.path(key));
+            }
             let result = RunningCommand::start(command).finish(WAIT_TIMEOUT);
             let values = serde_json::Deserializer::from_slice(&result.stdout).into_iter::<Value>();
             let output = Value::Array(values.collect::<Result<_, _>>().expect("the command prints JSON"));
@@ -464,4 +466,25 @@ fn data_of_feature_level_13_opens() {
     let archived_founding_id =
         std::fs::read_to_string(cluster.path("read/founding")).expect("the archive has the ID");
     assert_eq!(founding_id(&cluster), archived_founding_id.trim());
+}
+
+/// Opens the archive of `tests/stored/pack-regions.sh`. Its recorded commands cover the regions, links, restrictions,
+/// shards, an invoice, `verify` of every stream, and the events of the streams that have one lane.
+#[test]
+fn data_with_changed_regions_opens() {
+    let cluster = open_cluster_from_release("level-13-regions");
+    // The other nodes know an added node's addresses only from the catalog, which still has the archive's ports.
+    let config = cluster.config_path("sa");
+    let config = config.to_str().expect("a path in UTF-8");
+    let _ = cluster.run_cli(&["node", "add", "--config", config]).assert_success();
+    check_recorded_commands(&cluster);
+    for stream in ["orders", "private", "wide"] {
+        let recorded = std::fs::read_to_string(cluster.path(&format!("read/{stream}.ndjson")));
+        let recorded = parse_event_lines(&recorded.expect("the archive has the file"));
+        for region in ["eu", "sa"] {
+            assert_eq!(consume(&cluster, region, stream, "start"), recorded, "{stream} in {region}");
+        }
+    }
+    let output = cluster.run_cli(&["consume", "private", "--until-latest", "--region", "us"]);
+    let _ = output.failed_with(&["PLACEMENT_REFUSED"]);
 }

@@ -19,7 +19,7 @@ use serde::Serialize;
 
 use crate::deletions;
 use crate::retention::{self, RetentionArgs};
-use crate::stream_regions::{PlacementArgs, priority_name};
+use crate::stream_regions::{PlacementArgs, dead_letter_names, priority_name, remaining_dead_letters};
 use crate::topic_settings::TopicSettings;
 use crate::transaction::SkipStalledArgs;
 
@@ -416,12 +416,33 @@ async fn parse_update_args(args: Update) -> Outcome {
     }
     let subject = format!("stream {}", args.stream);
     regions::confirm_removal(&subject, &current_stream.regions, &args.placement.region_names(), args.yes)?;
+    // Read the queues first, because those of a removed region end.
+    let checks_erasure = args.wait || !args.placement.region_names().is_empty();
+    let mut dead_letters = None;
+    if checks_erasure {
+        dead_letters = Some(dead_letter_names(&admin, &args.stream).await);
+    }
     // Pass the stream's version, so that the update fails instead of overwriting a concurrent change.
     let mut stream = admin.update_stream(&args.stream, settings, current_stream.version).await?;
     if args.wait {
         let current_regions = || admin.get_stream(&args.stream).map_ok(|stream| stream.regions);
         regions::wait_until_erased(current_regions).await?;
         stream = admin.get_stream(&args.stream).await?;
+    }
+    let mut remaining = Vec::new();
+    if let Some(names) = dead_letters {
+        remaining = remaining_dead_letters(&stream, &names, &admin.list_streams().await?);
+    }
+    if !remaining.is_empty() {
+        let message = format!(
+            "the erasure is incomplete, because removed regions still store dead-letter streams: {}. Change their \
+             regions with `meridian stream update`, or delete them",
+            remaining.join(", ")
+        );
+        if args.wait {
+            return Err(Failure { exit_code: Exit::CheckFailed, message });
+        }
+        eprintln!("meridian: {message}");
     }
     let row = StreamRow::from(stream);
     if !args.json {

@@ -1,8 +1,17 @@
-//! The options of `meridian stream create` and `stream update` that choose a stream's regions and priority.
+//! The options of `meridian stream create` and `stream update` that choose a stream's regions and priority, and the
+//! check for dead letters that a change of regions leaves behind.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
 
 use clap::Args;
-use meridian_sdk::v1::{StreamPriority, StreamRegions, StreamSettings};
+use meridian_sdk::residency::is_stored_in;
+use meridian_sdk::v1::stream_region::State;
+use meridian_sdk::v1::{Stream, StreamPriority, StreamRegions, StreamSettings};
+use meridian_sdk::{Admin, SdkError};
 use meridian_types::{Priority, RegionName};
+
+const QUEUE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 pub struct PlacementArgs {
@@ -39,5 +48,87 @@ pub fn priority_name(settings: &StreamSettings) -> Option<&'static str> {
         StreamPriority::Low => Some("low"),
         StreamPriority::High => Some("high"),
         StreamPriority::Normal | StreamPriority::Unspecified => None,
+    }
+}
+
+/// Returns the names of the dead-letter streams of a stream's queues, in all regions. Warns if some may be missing.
+pub async fn dead_letter_names(admin: &Admin, stream: &str) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    let lookup = Box::pin(add_dead_letter_names(admin, stream, &mut names));
+    let is_complete = matches!(tokio::time::timeout(QUEUE_LOOKUP_TIMEOUT, lookup).await, Ok(Ok(())));
+    if !is_complete {
+        eprintln!(
+            "meridian: cannot read the queues of stream {stream}; check the regions of any dead-letter stream \
+             that does not have the default name"
+        );
+    }
+    names
+}
+
+async fn add_dead_letter_names(
+    admin: &Admin,
+    stream: &str,
+    names: &mut BTreeSet<String>,
+) -> Result<(), SdkError> {
+    let topology = admin.topology().await?;
+    for region in topology.regions.iter().chain(&topology.removed_regions) {
+        for group in admin.list_groups_of_region(&region.name).await? {
+            if group.is_queue && group.stream.is_some_and(|name| name.stream == stream) {
+                let state = admin.group_state(stream, &group.group, &group.active_region).await?;
+                let queue = state.settings.and_then(|settings| settings.queue);
+                names.extend(queue.map(|queue| queue.dead_letters));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Describes the dead-letter streams among `streams` that a region still stores although it was removed from `source`.
+/// A dead-letter stream is one that is in `names` or has the default name, which also covers queues that have ended.
+pub fn remaining_dead_letters(source: &Stream, names: &BTreeSet<String>, streams: &[Stream]) -> Vec<String> {
+    let name_of = |stream: &Stream| stream.name.clone().unwrap_or_default().stream;
+    let prefix = format!("{}.", name_of(source));
+    let mut remaining = Vec::new();
+    // A stream on the source's shards is erased with the source.
+    for stream in streams.iter().filter(|stream| stream.shards != source.shards) {
+        let name = name_of(stream);
+        let queue = name.strip_prefix(prefix.as_str()).and_then(|rest| rest.strip_suffix(".dead"));
+        if names.contains(&name) || queue.is_some_and(|queue| !queue.contains('.')) {
+            let removed = source.regions.iter().filter(|row| row.state() != State::Active);
+            let storing = removed.filter(|row| is_stored_in(&stream.regions, &row.name));
+            remaining.extend(storing.map(|row| format!("{name} in {}", row.name)));
+        }
+    }
+    remaining
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_sdk::v1::{ShardRange, StreamRef, StreamRegion};
+
+    use super::*;
+
+    fn stream(name: &str, first: u32, state: State) -> Stream {
+        Stream {
+            name: Some(StreamRef { tenant: "default".into(), stream: name.into() }),
+            shards: Some(ShardRange { first, count: 1 }),
+            regions: vec![StreamRegion { name: "uk".into(), state: state.into() }],
+            ..Stream::default()
+        }
+    }
+
+    #[test]
+    fn names_dead_letter_streams_that_a_removed_region_still_stores() {
+        let streams = [
+            stream("orders.restored.dead", 2, State::Active),
+            stream("failures", 3, State::Active),
+            stream("orders.following.dead", 1, State::Active),
+            stream("orders.updated.dead", 4, State::Erased),
+            stream("orders.old.mails.dead", 5, State::Active),
+        ];
+        let names = BTreeSet::from(["failures".to_owned()]);
+        let remaining = |state| remaining_dead_letters(&stream("orders", 1, state), &names, &streams);
+        assert_eq!(remaining(State::Erased), ["orders.restored.dead in uk", "failures in uk"]);
+        assert!(remaining(State::Active).is_empty());
     }
 }

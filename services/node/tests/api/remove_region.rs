@@ -227,3 +227,20 @@ async fn planned_removal_lets_an_open_transaction_commit() {
     us.wait_for_region_state("eu", v1::RegionState::Removed).await;
     assert_eq!(events_from(us, "eu").await, 3, "two events and the commit marker");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn loss_report_lists_a_stream_that_only_the_lost_region_stored() {
+    let mut nodes = TestNode::start_regions(&["us", "ap", "eu"], |_| {}).await;
+    let (mut eu, us) = (nodes.pop().unwrap(), &nodes[0]);
+    let regions = Some(v1::StreamRegions { names: vec!["eu".into()] });
+    let settings = v1::StreamSettings { partitions: 1, regions, ..Default::default() };
+    client(us).admin().create_stream("solo", settings).await.unwrap();
+    eu.request_stop();
+    eu.wait_stopped().await;
+
+    wait_until("the preview lists the stream from its first offset", async || {
+        let losses = status(us, "eu", true).await.losses.unwrap_or_default();
+        losses.lanes.iter().any(|lane| lane.stream == "solo" && lane.origin == "eu" && lane.first_offset == 0)
+    })
+    .await;
+}

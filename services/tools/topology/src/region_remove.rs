@@ -1,5 +1,6 @@
 //! Implements `meridian region remove`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use clap::Args;
@@ -209,6 +210,17 @@ fn print_losses(name: &str, losses: &v1::RemovalLosses, estimate: Option<u64>) -
     }
     if losses.lanes.is_empty() {
         return Ok(());
+    }
+    let stream_of = |lane: &v1::LaneLoss| format!("{}/{}", lane.tenant, lane.stream);
+    let mut lost_streams: BTreeSet<String> = losses.lanes.iter().map(stream_of).collect();
+    for lane in losses.lanes.iter().filter(|lane| lane.first_offset > 0) {
+        lost_streams.remove(&stream_of(lane));
+    }
+    if !lost_streams.is_empty() {
+        output::print_line(format_args!(
+            "The listed lanes of these streams are lost entirely: {}.",
+            Vec::from_iter(lost_streams).join(", ")
+        ))?;
     }
     let columns = [
         Text("STREAM"),

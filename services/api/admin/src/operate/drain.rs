@@ -128,7 +128,8 @@ pub(crate) async fn local_log_ends(
     });
     let lanes = lanes
         .into_iter()
-        .filter(|(_, row)| is_stored(row.shard))
+        // Nothing fetches the copy on a node that has left the shard's replica set.
+        .filter(|(_, row)| is_stored(row.shard) && !admin.is_placed_elsewhere(row.shard))
         .filter(|(lane, row)| Some(lane.origin.region) == lanes_of || state.shard_has_ended(row.shard))
         .map(|(lane, row)| v1::LaneLogEnd { lane: Some(lane.into()), end: row.end.0, hlc: row.last_hlc.0 });
     let gap_holders =

@@ -1,9 +1,9 @@
 //! Computes from a survey of all nodes what the forced removal of a region loses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_metadata::catalog::Catalog;
-use meridian_types::{Hlc, Lane, NodeId, RegionId, Seq, ShardId, writer_name};
+use meridian_types::{Hlc, Lane, NodeId, Partition, RegionId, Seq, ShardId, writer_name};
 use meridian_wire::v1;
 
 use super::drain::{Survey, to_logs};
@@ -20,7 +20,9 @@ struct LaneEnds {
 }
 
 pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1::RemovalLosses {
-    let mut ends: BTreeMap<Lane, LaneEnds> = BTreeMap::new();
+    // If the region is down, no node reports these lanes.
+    let sole = sole_lanes(catalog, region);
+    let mut ends: BTreeMap<Lane, LaneEnds> = sole.iter().map(|lane| (*lane, LaneEnds::default())).collect();
     for (node, response) in survey {
         for row in &response.lanes {
             let Some(Ok(lane)) = row.lane.as_ref().map(Lane::try_from) else { continue };
@@ -45,7 +47,7 @@ pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1
         else {
             continue;
         };
-        if events > 0 || (!is_exact && origin.id == region) {
+        if events > 0 || (!is_exact && (origin.id == region || sole.contains(&lane))) {
             lanes.push(v1::LaneLoss {
                 tenant: catalog.tenant(stream.tenant).map(|row| row.name.to_string()).unwrap_or_default(),
                 stream: stream.name.to_string(),
@@ -57,7 +59,7 @@ pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1
             });
         }
     }
-    lanes.sort_by_key(|lane| std::cmp::Reverse((lane.events, lane.last_surviving_ms)));
+    lanes.sort_by_key(|lane| std::cmp::Reverse((lane.events, lane.first_offset == 0, lane.last_surviving_ms)));
     let events = lanes.iter().map(|lane| lane.events).sum();
     let omitted_lanes = lanes.len().saturating_sub(MAX_REPORTED_LANES) as u64;
     lanes.truncate(MAX_REPORTED_LANES);
@@ -68,6 +70,20 @@ pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1
         unreachable_nodes: silent_nodes.into_iter().map(|node| node.0).collect(),
         unreachable_other_nodes: silent_other_nodes.into_iter().map(|node| node.0).collect(),
     }
+}
+
+/// Returns every possible lane of the streams that no other region stores.
+fn sole_lanes(catalog: &Catalog, region: RegionId) -> BTreeSet<Lane> {
+    let mut lanes = BTreeSet::new();
+    let Some(leaving) = catalog.region(region) else { return lanes };
+    for stream in catalog.streams().filter(|stream| catalog.regions_of(stream) == [leaving.name.clone()]) {
+        for origin in catalog.all_regions().flat_map(|row| row.origins()) {
+            let partitions = (0..stream.settings.partitions).map(Partition);
+            let candidates = partitions.map(|partition| Lane { stream: stream.id, partition, origin });
+            lanes.extend(candidates.filter(|lane| catalog.shard_of(*lane).is_some()));
+        }
+    }
+    lanes
 }
 
 /// Returns the last seq outside `region` of each shard of which a restored region is waiting for more.

@@ -3,4 +3,5 @@
 pub mod contexts;
 pub mod names;
 pub mod options;
+mod removed_regions;
 pub mod target;

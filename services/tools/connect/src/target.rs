@@ -14,6 +14,7 @@ use meridian_types::{NodeId, TenantName};
 
 use crate::names::{NodeArg, NodeNames};
 use crate::options::{CONNECTION_HEADING, ConnectionOptions, CredentialArgs};
+use crate::removed_regions::remaining_regions;
 
 /// Interval between checks for unresponsive nodes. A notice is printed after `FAILED_POLLS_BEFORE_NOTICE` consecutive
 /// failed checks.
@@ -291,11 +292,12 @@ impl Target {
                 return Ok(regions.into_iter().map(to_region_client).collect());
             }
         };
+        let regions = remaining_regions(&settings, &file.regions, retry_for).await;
         let to_region_client = |region: &RegionEntry| {
             let admin = client(&settings, region.endpoints(), retry_for)?.admin();
             Ok(RegionClient { name: region.name.clone(), admin })
         };
-        file.regions.iter().map(to_region_client).collect()
+        regions.iter().map(to_region_client).collect()
     }
 
     /// Returns one client per node, grouped by region.
@@ -314,6 +316,7 @@ impl Target {
                     .collect());
             }
         };
+        let regions = remaining_regions(&settings, &file.regions, retry_for).await;
         let connect_to_node = |endpoint| {
             let options = ClientOptions { retry_for, discover: false, ..ClientOptions::default() };
             Ok(connect(&settings, vec![endpoint], options)?.admin())
@@ -323,7 +326,7 @@ impl Target {
                 region.endpoints().into_iter().map(connect_to_node).collect::<Result<_, Failure>>()?;
             Ok((region.name.clone(), nodes))
         };
-        file.regions.iter().map(connect_to_region).collect()
+        regions.iter().map(connect_to_region).collect()
     }
 }
 

@@ -567,6 +567,22 @@ fn write_config(config: &NodeConfig) -> Result<(), DevError> {
         .map_err(io_error(&config.file))
 }
 
+/// Returns the client, peer, admin and Kafka ports of `node_count` more nodes, continuing the pattern of a base port.
+/// Returns `None` if no node follows that pattern, or if the ports would be too high.
+pub(super) fn next_patterned_ports<'a>(
+    nodes: impl Iterator<Item = &'a PlannedNode>,
+    node_count: usize,
+) -> Option<Vec<u16>> {
+    let follows_pattern = |node: &&PlannedNode| {
+        node.peer_port.checked_sub(node.client_port) == Some(PEER_PORT_OFFSET)
+            && node.admin_port.checked_sub(node.client_port) == Some(ADMIN_PORT_OFFSET)
+    };
+    let last_port = nodes.filter(follows_pattern).map(|node| usize::from(node.client_port)).max()?;
+    let offsets = [0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET, KAFKA_PORT_OFFSET].map(usize::from);
+    let ports = (1..=node_count).flat_map(|number| offsets.map(|offset| last_port + number + offset));
+    ports.map(|port| u16::try_from(port).ok()).collect()
+}
+
 /// Chooses each node's client, peer and admin ports.
 fn choose_ports(base_port: Option<u16>, node_count: usize) -> Result<Vec<[u16; 3]>, DevError> {
     if let Some(base_port) = base_port {

@@ -11,7 +11,7 @@ use meridian_node::ports;
 use meridian_types::{NodeId, RegionId, RegionName};
 
 use super::local_cluster::{CLUSTER_FILE, LOCK_FILE};
-use super::plan::{format_if_new, node_configs};
+use super::plan::{format_if_new, next_patterned_ports, node_configs};
 use super::supervisor::read_log_tail;
 use super::{ClusterFile, ClusterPlan, DevError, PlannedNode, PlannedRegion, ready, security};
 
@@ -97,7 +97,11 @@ impl RegionEditor {
         // The ports of a stopped node look free, so reserve enough to skip them.
         let used_ports: Vec<u16> = known_nodes().flat_map(PlannedNode::ports).map(|(_, port)| port).collect();
         let port_count = 4 * node_count + used_ports.len();
-        let mut free_ports = ports::reserve_free(port_count).ok_or(DevError::NoFreePorts(port_count))?;
+        let is_free = |port: &u16| !used_ports.contains(port) && ports::check_port_free(*port).is_ok();
+        let mut free_ports = next_patterned_ports(known_nodes(), node_count)
+            .filter(|candidates| candidates.iter().all(is_free))
+            .or_else(|| ports::reserve_free(port_count))
+            .ok_or(DevError::NoFreePorts(port_count))?;
         free_ports.retain(|port| !used_ports.contains(port));
         let has_kafka = self.plan.nodes.iter().any(|node| node.kafka_port.is_some());
         let plan_node = |(number, ports): (u32, &[u16])| {

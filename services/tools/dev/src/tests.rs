@@ -281,6 +281,24 @@ async fn rejects_single_node_data_directory() {
     }
 }
 
+#[test]
+fn added_nodes_continue_the_pattern_of_the_base_port() {
+    let node = |client_port: u16, step: u16| PlannedNode {
+        id: meridian_types::NodeId(1),
+        name: "us-1".to_owned(),
+        region: RegionName::new("us").unwrap(),
+        client_port,
+        peer_port: client_port + step,
+        admin_port: client_port + 2 * step,
+        kafka_port: None,
+    };
+    let next_ports = |nodes: &[PlannedNode]| crate::plan::next_patterned_ports(nodes.iter(), 2);
+    let expected_ports = vec![7403, 7503, 7603, 7703, 7404, 7504, 7604, 7704];
+    assert_eq!(next_ports(&[node(7401, 100), node(7402, 100), node(20_000, 1)]), Some(expected_ports));
+    assert_eq!(next_ports(&[node(20_000, 1)]), None);
+    assert_eq!(next_ports(&[node(65_300, 100)]), None);
+}
+
 #[tokio::test]
 async fn added_and_removed_regions_persist() {
     const TIMEOUT: Duration = Duration::from_secs(20);

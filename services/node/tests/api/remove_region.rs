@@ -229,10 +229,10 @@ async fn planned_removal_lets_an_open_transaction_commit() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn loss_report_lists_a_stream_that_only_the_lost_region_stored() {
+async fn loss_report_lists_a_restricted_stream_that_was_never_mirrored() {
     let mut nodes = TestNode::start_regions(&["us", "ap", "eu"], |_| {}).await;
     let (mut eu, us) = (nodes.pop().unwrap(), &nodes[0]);
-    let regions = Some(v1::StreamRegions { names: vec!["eu".into()] });
+    let regions = Some(v1::StreamRegions { names: vec!["eu".into(), "ap".into()] });
     let settings = v1::StreamSettings { partitions: 1, regions, ..Default::default() };
     client(us).admin().create_stream("solo", settings).await.unwrap();
     eu.request_stop();

@@ -218,7 +218,7 @@ fn print_losses(name: &str, losses: &v1::RemovalLosses, estimate: Option<u64>) -
     }
     if !lost_streams.is_empty() {
         output::print_line(format_args!(
-            "The listed lanes of these streams are lost entirely: {}.",
+            "Never mirrored, so any events in their listed lanes are lost entirely: {}.",
             Vec::from_iter(lost_streams).join(", ")
         ))?;
     }

@@ -20,9 +20,7 @@ struct LaneEnds {
 }
 
 pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1::RemovalLosses {
-    // If the region is down, no node reports these lanes.
-    let sole = sole_lanes(catalog, region);
-    let mut ends: BTreeMap<Lane, LaneEnds> = sole.iter().map(|lane| (*lane, LaneEnds::default())).collect();
+    let mut ends: BTreeMap<Lane, LaneEnds> = BTreeMap::new();
     for (node, response) in survey {
         for row in &response.lanes {
             let Some(Ok(lane)) = row.lane.as_ref().map(Lane::try_from) else { continue };
@@ -40,6 +38,8 @@ pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1
         .filter(|node| !survey.contains_key(node))
         .partition(|node| is_in(catalog, *node, region));
     let is_exact = silent_nodes.is_empty();
+    let unmirrored = unmirrored_lanes(catalog, region, &ends);
+    ends.extend(unmirrored.iter().map(|lane| (*lane, LaneEnds::default())));
     let mut lanes = Vec::new();
     for (lane, ends) in ends {
         let events = ends.leaving.saturating_sub(ends.surviving);
@@ -47,7 +47,7 @@ pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1
         else {
             continue;
         };
-        if events > 0 || (!is_exact && (origin.id == region || sole.contains(&lane))) {
+        if events > 0 || (!is_exact && (origin.id == region || unmirrored.contains(&lane))) {
             lanes.push(v1::LaneLoss {
                 tenant: catalog.tenant(stream.tenant).map(|row| row.name.to_string()).unwrap_or_default(),
                 stream: stream.name.to_string(),
@@ -59,7 +59,7 @@ pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1
             });
         }
     }
-    lanes.sort_by_key(|lane| std::cmp::Reverse((lane.events, lane.first_offset == 0, lane.last_surviving_ms)));
+    lanes.sort_by_key(|row| std::cmp::Reverse((row.events, row.first_offset == 0, row.last_surviving_ms)));
     let events = lanes.iter().map(|lane| lane.events).sum();
     let omitted_lanes = lanes.len().saturating_sub(MAX_REPORTED_LANES) as u64;
     lanes.truncate(MAX_REPORTED_LANES);
@@ -72,15 +72,22 @@ pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1
     }
 }
 
-/// Returns every possible lane of the streams that no other region stores.
-fn sole_lanes(catalog: &Catalog, region: RegionId) -> BTreeSet<Lane> {
+/// Returns the lanes that `region` may have of its restricted streams for which no node reported a lane. This covers a
+/// stream that only `region` stored, and that got another region after `region` went down.
+fn unmirrored_lanes(catalog: &Catalog, region: RegionId, ends: &BTreeMap<Lane, LaneEnds>) -> BTreeSet<Lane> {
+    let reported: BTreeSet<_> = ends.keys().map(|lane| lane.stream).collect();
+    let is_surveyed = |shard: ShardId| shard.origin.region == region || catalog.shard_has_ended(shard);
     let mut lanes = BTreeSet::new();
     let Some(leaving) = catalog.region(region) else { return lanes };
-    for stream in catalog.streams().filter(|stream| catalog.regions_of(stream) == [leaving.name.clone()]) {
+    for stream in catalog.streams().filter(|stream| !reported.contains(&stream.id)) {
+        let is_restricted = catalog.set_of(stream).is_some_and(|set| set.regions.is_some());
+        if !is_restricted || !catalog.regions_of(stream).contains(&leaving.name) {
+            continue;
+        }
         for origin in catalog.all_regions().flat_map(|row| row.origins()) {
             let partitions = (0..stream.settings.partitions).map(Partition);
             let candidates = partitions.map(|partition| Lane { stream: stream.id, partition, origin });
-            lanes.extend(candidates.filter(|lane| catalog.shard_of(*lane).is_some()));
+            lanes.extend(candidates.filter(|lane| catalog.shard_of(*lane).is_some_and(is_surveyed)));
         }
     }
     lanes

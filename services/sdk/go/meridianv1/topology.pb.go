@@ -396,7 +396,7 @@ type RegionRemoval struct {
 	Closed bool `protobuf:"varint,3,opt,name=closed,proto3" json:"closed,omitempty"`
 	// True if the region was removed without waiting for it.
 	Forced bool `protobuf:"varint,4,opt,name=forced,proto3" json:"forced,omitempty"`
-	// What the removal is waiting for, as a phrase that follows "waiting for". Set only by `GetRegionRemoval`.
+	// The pending condition, as a phrase that follows "waiting for". Set only by `GetRegionRemoval`.
 	WaitingFor string `protobuf:"bytes,5,opt,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
 	// Set only by a preview, and by the call that forces the removal.
 	Losses        *RemovalLosses `protobuf:"bytes,6,opt,name=losses,proto3" json:"losses,omitempty"`
@@ -745,7 +745,7 @@ type RegionStatus struct {
 	Region *Region                `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
 	// IDs of the region's admitted nodes.
 	Nodes []uint32 `protobuf:"varint,2,rep,packed,name=nodes,proto3" json:"nodes,omitempty"`
-	// What the region waits for before its state changes, for people to read. Empty if it waits for nothing.
+	// A readable description of the condition for the next state change. Empty if it waits for nothing.
 	WaitingFor string `protobuf:"bytes,3,opt,name=waiting_for,json=waitingFor,proto3" json:"waiting_for,omitempty"`
 	// The events and bytes that a joining region has yet to copy or skip. Unset until the region reports.
 	Backlog *Backlog `protobuf:"bytes,4,opt,name=backlog,proto3" json:"backlog,omitempty"`

@@ -92,7 +92,7 @@ const (
 	ReasonAuditUnavailable = "AUDIT_UNAVAILABLE"
 	// The catalog rejected the change.
 	ReasonCatalogRefused = "CATALOG_REFUSED"
-	// The region's placement group rejected the change.
+	// The region's placement group rejected the change, or the stream or tenant is restricted to other regions.
 	ReasonPlacementRefused = "PLACEMENT_REFUSED"
 	// The requested durability was not reached within the deadline. The data may still have been stored.
 	ReasonDeadlineExceeded = "DEADLINE_EXCEEDED"

@@ -1469,9 +1469,12 @@ type PutRateCardRequest struct {
 	// The rate card in TOML format, at most 64 KiB.
 	Text string `protobuf:"bytes,2,opt,name=text,proto3" json:"text,omitempty"`
 	// If true, validates the request without applying it.
-	DryRun        bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	DryRun bool `protobuf:"varint,3,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	// If true, the card may have prices for regions that this cluster never had, as when a backup is restored. Otherwise
+	// such a price is accepted only if the card's current version has a price for that region too.
+	AllowUnknownRegions bool `protobuf:"varint,4,opt,name=allow_unknown_regions,json=allowUnknownRegions,proto3" json:"allow_unknown_regions,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *PutRateCardRequest) Reset() {
@@ -1521,6 +1524,13 @@ func (x *PutRateCardRequest) GetText() string {
 func (x *PutRateCardRequest) GetDryRun() bool {
 	if x != nil {
 		return x.DryRun
+	}
+	return false
+}
+
+func (x *PutRateCardRequest) GetAllowUnknownRegions() bool {
+	if x != nil {
+		return x.AllowUnknownRegions
 	}
 	return false
 }
@@ -3749,11 +3759,12 @@ const file_meridian_v1_billing_proto_rawDesc = "" +
 	"\forganisation\x18\x01 \x01(\tR\forganisation\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\"0\n" +
 	"\x14DeleteBudgetResponse\x12\x18\n" +
-	"\adeleted\x18\x01 \x01(\bR\adeleted\"U\n" +
+	"\adeleted\x18\x01 \x01(\bR\adeleted\"\x89\x01\n" +
 	"\x12PutRateCardRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04text\x18\x02 \x01(\tR\x04text\x12\x17\n" +
-	"\adry_run\x18\x03 \x01(\bR\x06dryRun\"c\n" +
+	"\adry_run\x18\x03 \x01(\bR\x06dryRun\x122\n" +
+	"\x15allow_unknown_regions\x18\x04 \x01(\bR\x13allowUnknownRegions\"c\n" +
 	"\x13PutRateCardResponse\x122\n" +
 	"\trate_card\x18\x01 \x01(\v2\x15.meridian.v1.RateCardR\brateCard\x12\x18\n" +
 	"\achanged\x18\x02 \x01(\bR\achanged\"\x80\x01\n" +

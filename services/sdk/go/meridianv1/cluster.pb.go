@@ -386,6 +386,8 @@ type GetTopologyResponse struct {
 	Deciders []*Deciders `protobuf:"bytes,8,rep,name=deciders,proto3" json:"deciders,omitempty"`
 	// Highest feature level that every node supports. Release 0.2.0 and earlier return 0.
 	SupportedFeatureLevel uint32 `protobuf:"varint,12,opt,name=supported_feature_level,json=supportedFeatureLevel,proto3" json:"supported_feature_level,omitempty"`
+	// Regions that were removed from the cluster. They have no nodes and are not in `regions`, but their lanes remain.
+	RemovedRegions []*Region `protobuf:"bytes,35,rep,name=removed_regions,json=removedRegions,proto3" json:"removed_regions,omitempty"`
 	// Nodes that only vote in the catalog's Raft group. They serve no clients, and are not in `regions` or `nodes`.
 	Witnesses     []*Node `protobuf:"bytes,55,rep,name=witnesses,proto3" json:"witnesses,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -483,6 +485,13 @@ func (x *GetTopologyResponse) GetSupportedFeatureLevel() uint32 {
 		return x.SupportedFeatureLevel
 	}
 	return 0
+}
+
+func (x *GetTopologyResponse) GetRemovedRegions() []*Region {
+	if x != nil {
+		return x.RemovedRegions
+	}
+	return nil
 }
 
 func (x *GetTopologyResponse) GetWitnesses() []*Node {
@@ -4887,7 +4896,7 @@ var File_meridian_v1_cluster_proto protoreflect.FileDescriptor
 const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"\x19meridian/v1/cluster.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\x1a\x19meridian/v1/streams.proto\"\x14\n" +
-	"\x12GetTopologyRequest\"\xb9\x03\n" +
+	"\x12GetTopologyRequest\"\xf7\x03\n" +
 	"\x13GetTopologyResponse\x12!\n" +
 	"\fcluster_uuid\x18\x01 \x01(\tR\vclusterUuid\x12-\n" +
 	"\aregions\x18\x02 \x03(\v2\x13.meridian.v1.RegionR\aregions\x12'\n" +
@@ -4897,7 +4906,8 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x0ecatalog_leader\x18\x06 \x01(\rH\x00R\rcatalogLeader\x88\x01\x01\x12 \n" +
 	"\vreplication\x18\a \x01(\rR\vreplication\x121\n" +
 	"\bdeciders\x18\b \x03(\v2\x15.meridian.v1.DecidersR\bdeciders\x126\n" +
-	"\x17supported_feature_level\x18\f \x01(\rR\x15supportedFeatureLevel\x12/\n" +
+	"\x17supported_feature_level\x18\f \x01(\rR\x15supportedFeatureLevel\x12<\n" +
+	"\x0fremoved_regions\x18# \x03(\v2\x13.meridian.v1.RegionR\x0eremovedRegions\x12/\n" +
 	"\twitnesses\x187 \x03(\v2\x11.meridian.v1.NodeR\twitnessesB\x11\n" +
 	"\x0f_catalog_leader\" \n" +
 	"\bDeciders\x12\x14\n" +
@@ -5418,102 +5428,103 @@ var file_meridian_v1_cluster_proto_depIdxs = []int32{
 	8,  // 0: meridian.v1.GetTopologyResponse.regions:type_name -> meridian.v1.Region
 	9,  // 1: meridian.v1.GetTopologyResponse.nodes:type_name -> meridian.v1.Node
 	7,  // 2: meridian.v1.GetTopologyResponse.deciders:type_name -> meridian.v1.Deciders
-	9,  // 3: meridian.v1.GetTopologyResponse.witnesses:type_name -> meridian.v1.Node
-	0,  // 4: meridian.v1.Region.state:type_name -> meridian.v1.RegionState
-	64, // 5: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
-	12, // 6: meridian.v1.GetLagResponse.inbound:type_name -> meridian.v1.Link
-	12, // 7: meridian.v1.GetLagResponse.outbound:type_name -> meridian.v1.Link
-	14, // 8: meridian.v1.GetLagResponse.at_risk:type_name -> meridian.v1.AtRisk
-	1,  // 9: meridian.v1.Link.state:type_name -> meridian.v1.Link.State
-	13, // 10: meridian.v1.Link.backlog:type_name -> meridian.v1.Backlog
-	15, // 11: meridian.v1.Link.faults:type_name -> meridian.v1.ShardFault
-	65, // 12: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
-	2,  // 13: meridian.v1.Link.control:type_name -> meridian.v1.Link.Control
-	66, // 14: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
-	18, // 15: meridian.v1.GetWorldResponse.environment:type_name -> meridian.v1.Environment
-	20, // 16: meridian.v1.GetWorldResponse.regions:type_name -> meridian.v1.WorldRegion
-	24, // 17: meridian.v1.GetWorldResponse.links:type_name -> meridian.v1.WorldLink
-	9,  // 18: meridian.v1.GetWorldResponse.witnesses:type_name -> meridian.v1.Node
-	14, // 19: meridian.v1.WorldRegion.at_risk:type_name -> meridian.v1.AtRisk
-	19, // 20: meridian.v1.WorldRegion.published:type_name -> meridian.v1.Rate
-	21, // 21: meridian.v1.WorldRegion.nodes:type_name -> meridian.v1.WorldNode
-	23, // 22: meridian.v1.WorldRegion.history:type_name -> meridian.v1.RegionSample
-	9,  // 23: meridian.v1.WorldNode.node:type_name -> meridian.v1.Node
-	22, // 24: meridian.v1.WorldNode.usage:type_name -> meridian.v1.NodeUsage
-	19, // 25: meridian.v1.RegionSample.published:type_name -> meridian.v1.Rate
-	3,  // 26: meridian.v1.WorldLink.state:type_name -> meridian.v1.WorldLink.State
-	12, // 27: meridian.v1.WorldLink.link:type_name -> meridian.v1.Link
-	19, // 28: meridian.v1.WorldLink.rate:type_name -> meridian.v1.Rate
-	25, // 29: meridian.v1.WorldLink.history:type_name -> meridian.v1.LinkSample
-	19, // 30: meridian.v1.LinkSample.rate:type_name -> meridian.v1.Rate
-	9,  // 31: meridian.v1.GetNodeResponse.node:type_name -> meridian.v1.Node
-	22, // 32: meridian.v1.GetNodeResponse.usage:type_name -> meridian.v1.NodeUsage
-	28, // 33: meridian.v1.GetNodeResponse.condition:type_name -> meridian.v1.NodeCondition
-	31, // 34: meridian.v1.GetNodeResponse.log:type_name -> meridian.v1.LogLine
-	29, // 35: meridian.v1.NodeCondition.disk_syncs:type_name -> meridian.v1.DiskSyncs
-	30, // 36: meridian.v1.NodeCondition.certificates:type_name -> meridian.v1.CertificateEnd
-	67, // 37: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
-	34, // 38: meridian.v1.ListLanesResponse.lanes:type_name -> meridian.v1.LaneEnds
-	68, // 39: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
-	67, // 40: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
-	69, // 41: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
-	37, // 42: meridian.v1.GetRetentionResponse.lanes:type_name -> meridian.v1.KeptLane
-	68, // 43: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
-	67, // 44: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
-	65, // 45: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
-	42, // 46: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
-	68, // 47: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
-	67, // 48: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
-	68, // 49: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
-	68, // 50: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
-	67, // 51: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
-	45, // 52: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
-	48, // 53: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
-	44, // 54: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
-	51, // 55: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
-	66, // 56: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
-	4,  // 57: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
-	66, // 58: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
-	70, // 59: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
-	5,  // 60: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
-	10, // 61: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
-	16, // 62: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
-	26, // 63: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
-	32, // 64: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
-	35, // 65: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
-	40, // 66: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
-	38, // 67: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
-	43, // 68: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
-	46, // 69: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
-	49, // 70: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
-	52, // 71: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
-	54, // 72: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
-	56, // 73: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
-	58, // 74: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
-	60, // 75: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
-	62, // 76: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
-	6,  // 77: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
-	11, // 78: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
-	17, // 79: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
-	27, // 80: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
-	33, // 81: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
-	36, // 82: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
-	41, // 83: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
-	39, // 84: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
-	44, // 85: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
-	47, // 86: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
-	50, // 87: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
-	53, // 88: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
-	55, // 89: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
-	57, // 90: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
-	59, // 91: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
-	61, // 92: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
-	63, // 93: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
-	77, // [77:94] is the sub-list for method output_type
-	60, // [60:77] is the sub-list for method input_type
-	60, // [60:60] is the sub-list for extension type_name
-	60, // [60:60] is the sub-list for extension extendee
-	0,  // [0:60] is the sub-list for field type_name
+	8,  // 3: meridian.v1.GetTopologyResponse.removed_regions:type_name -> meridian.v1.Region
+	9,  // 4: meridian.v1.GetTopologyResponse.witnesses:type_name -> meridian.v1.Node
+	0,  // 5: meridian.v1.Region.state:type_name -> meridian.v1.RegionState
+	64, // 6: meridian.v1.Node.unreached:type_name -> meridian.v1.UnreachedAddress
+	12, // 7: meridian.v1.GetLagResponse.inbound:type_name -> meridian.v1.Link
+	12, // 8: meridian.v1.GetLagResponse.outbound:type_name -> meridian.v1.Link
+	14, // 9: meridian.v1.GetLagResponse.at_risk:type_name -> meridian.v1.AtRisk
+	1,  // 10: meridian.v1.Link.state:type_name -> meridian.v1.Link.State
+	13, // 11: meridian.v1.Link.backlog:type_name -> meridian.v1.Backlog
+	15, // 12: meridian.v1.Link.faults:type_name -> meridian.v1.ShardFault
+	65, // 13: meridian.v1.Link.transactions:type_name -> meridian.v1.StalledTransaction
+	2,  // 14: meridian.v1.Link.control:type_name -> meridian.v1.Link.Control
+	66, // 15: meridian.v1.ShardFault.origin:type_name -> meridian.v1.Origin
+	18, // 16: meridian.v1.GetWorldResponse.environment:type_name -> meridian.v1.Environment
+	20, // 17: meridian.v1.GetWorldResponse.regions:type_name -> meridian.v1.WorldRegion
+	24, // 18: meridian.v1.GetWorldResponse.links:type_name -> meridian.v1.WorldLink
+	9,  // 19: meridian.v1.GetWorldResponse.witnesses:type_name -> meridian.v1.Node
+	14, // 20: meridian.v1.WorldRegion.at_risk:type_name -> meridian.v1.AtRisk
+	19, // 21: meridian.v1.WorldRegion.published:type_name -> meridian.v1.Rate
+	21, // 22: meridian.v1.WorldRegion.nodes:type_name -> meridian.v1.WorldNode
+	23, // 23: meridian.v1.WorldRegion.history:type_name -> meridian.v1.RegionSample
+	9,  // 24: meridian.v1.WorldNode.node:type_name -> meridian.v1.Node
+	22, // 25: meridian.v1.WorldNode.usage:type_name -> meridian.v1.NodeUsage
+	19, // 26: meridian.v1.RegionSample.published:type_name -> meridian.v1.Rate
+	3,  // 27: meridian.v1.WorldLink.state:type_name -> meridian.v1.WorldLink.State
+	12, // 28: meridian.v1.WorldLink.link:type_name -> meridian.v1.Link
+	19, // 29: meridian.v1.WorldLink.rate:type_name -> meridian.v1.Rate
+	25, // 30: meridian.v1.WorldLink.history:type_name -> meridian.v1.LinkSample
+	19, // 31: meridian.v1.LinkSample.rate:type_name -> meridian.v1.Rate
+	9,  // 32: meridian.v1.GetNodeResponse.node:type_name -> meridian.v1.Node
+	22, // 33: meridian.v1.GetNodeResponse.usage:type_name -> meridian.v1.NodeUsage
+	28, // 34: meridian.v1.GetNodeResponse.condition:type_name -> meridian.v1.NodeCondition
+	31, // 35: meridian.v1.GetNodeResponse.log:type_name -> meridian.v1.LogLine
+	29, // 36: meridian.v1.NodeCondition.disk_syncs:type_name -> meridian.v1.DiskSyncs
+	30, // 37: meridian.v1.NodeCondition.certificates:type_name -> meridian.v1.CertificateEnd
+	67, // 38: meridian.v1.ListLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	34, // 39: meridian.v1.ListLanesResponse.lanes:type_name -> meridian.v1.LaneEnds
+	68, // 40: meridian.v1.LaneEnds.lane:type_name -> meridian.v1.Lane
+	67, // 41: meridian.v1.GetRetentionRequest.stream:type_name -> meridian.v1.StreamRef
+	69, // 42: meridian.v1.GetRetentionRequest.settings:type_name -> meridian.v1.StreamSettings
+	37, // 43: meridian.v1.GetRetentionResponse.lanes:type_name -> meridian.v1.KeptLane
+	68, // 44: meridian.v1.KeptLane.lane:type_name -> meridian.v1.Lane
+	67, // 45: meridian.v1.SkipTransactionsRequest.stream:type_name -> meridian.v1.StreamRef
+	65, // 46: meridian.v1.SkipTransactionsResponse.transactions:type_name -> meridian.v1.StalledTransaction
+	42, // 47: meridian.v1.ListGapsResponse.gaps:type_name -> meridian.v1.RegionGap
+	68, // 48: meridian.v1.RegionGap.lane:type_name -> meridian.v1.Lane
+	67, // 49: meridian.v1.DigestLaneRequest.stream:type_name -> meridian.v1.StreamRef
+	68, // 50: meridian.v1.DigestLaneRequest.lane:type_name -> meridian.v1.Lane
+	68, // 51: meridian.v1.LaneRange.lane:type_name -> meridian.v1.Lane
+	67, // 52: meridian.v1.DigestLanesRequest.stream:type_name -> meridian.v1.StreamRef
+	45, // 53: meridian.v1.DigestLanesRequest.ranges:type_name -> meridian.v1.LaneRange
+	48, // 54: meridian.v1.DigestLanesResponse.digests:type_name -> meridian.v1.RangeDigest
+	44, // 55: meridian.v1.RangeDigest.digest:type_name -> meridian.v1.DigestLaneResponse
+	51, // 56: meridian.v1.ListShardsResponse.shards:type_name -> meridian.v1.Shard
+	66, // 57: meridian.v1.Shard.origin:type_name -> meridian.v1.Origin
+	4,  // 58: meridian.v1.Shard.role:type_name -> meridian.v1.Shard.Role
+	66, // 59: meridian.v1.MoveShardRequest.origin:type_name -> meridian.v1.Origin
+	70, // 60: meridian.v1.RestoreRegionRequest.past:type_name -> meridian.v1.PastShards
+	5,  // 61: meridian.v1.ClusterService.GetTopology:input_type -> meridian.v1.GetTopologyRequest
+	10, // 62: meridian.v1.ClusterService.GetLag:input_type -> meridian.v1.GetLagRequest
+	16, // 63: meridian.v1.ClusterService.GetWorld:input_type -> meridian.v1.GetWorldRequest
+	26, // 64: meridian.v1.ClusterService.GetNode:input_type -> meridian.v1.GetNodeRequest
+	32, // 65: meridian.v1.ClusterService.ListLanes:input_type -> meridian.v1.ListLanesRequest
+	35, // 66: meridian.v1.ClusterService.GetRetention:input_type -> meridian.v1.GetRetentionRequest
+	40, // 67: meridian.v1.ClusterService.ListGaps:input_type -> meridian.v1.ListGapsRequest
+	38, // 68: meridian.v1.ClusterService.SkipTransactions:input_type -> meridian.v1.SkipTransactionsRequest
+	43, // 69: meridian.v1.ClusterService.DigestLane:input_type -> meridian.v1.DigestLaneRequest
+	46, // 70: meridian.v1.ClusterService.DigestLanes:input_type -> meridian.v1.DigestLanesRequest
+	49, // 71: meridian.v1.ClusterService.ListShards:input_type -> meridian.v1.ListShardsRequest
+	52, // 72: meridian.v1.ClusterService.AddNode:input_type -> meridian.v1.AddNodeRequest
+	54, // 73: meridian.v1.ClusterService.DrainNode:input_type -> meridian.v1.DrainNodeRequest
+	56, // 74: meridian.v1.ClusterService.RemoveNode:input_type -> meridian.v1.RemoveNodeRequest
+	58, // 75: meridian.v1.ClusterService.MoveShard:input_type -> meridian.v1.MoveShardRequest
+	60, // 76: meridian.v1.ClusterService.SetReplication:input_type -> meridian.v1.SetReplicationRequest
+	62, // 77: meridian.v1.ClusterService.RestoreRegion:input_type -> meridian.v1.RestoreRegionRequest
+	6,  // 78: meridian.v1.ClusterService.GetTopology:output_type -> meridian.v1.GetTopologyResponse
+	11, // 79: meridian.v1.ClusterService.GetLag:output_type -> meridian.v1.GetLagResponse
+	17, // 80: meridian.v1.ClusterService.GetWorld:output_type -> meridian.v1.GetWorldResponse
+	27, // 81: meridian.v1.ClusterService.GetNode:output_type -> meridian.v1.GetNodeResponse
+	33, // 82: meridian.v1.ClusterService.ListLanes:output_type -> meridian.v1.ListLanesResponse
+	36, // 83: meridian.v1.ClusterService.GetRetention:output_type -> meridian.v1.GetRetentionResponse
+	41, // 84: meridian.v1.ClusterService.ListGaps:output_type -> meridian.v1.ListGapsResponse
+	39, // 85: meridian.v1.ClusterService.SkipTransactions:output_type -> meridian.v1.SkipTransactionsResponse
+	44, // 86: meridian.v1.ClusterService.DigestLane:output_type -> meridian.v1.DigestLaneResponse
+	47, // 87: meridian.v1.ClusterService.DigestLanes:output_type -> meridian.v1.DigestLanesResponse
+	50, // 88: meridian.v1.ClusterService.ListShards:output_type -> meridian.v1.ListShardsResponse
+	53, // 89: meridian.v1.ClusterService.AddNode:output_type -> meridian.v1.AddNodeResponse
+	55, // 90: meridian.v1.ClusterService.DrainNode:output_type -> meridian.v1.DrainNodeResponse
+	57, // 91: meridian.v1.ClusterService.RemoveNode:output_type -> meridian.v1.RemoveNodeResponse
+	59, // 92: meridian.v1.ClusterService.MoveShard:output_type -> meridian.v1.MoveShardResponse
+	61, // 93: meridian.v1.ClusterService.SetReplication:output_type -> meridian.v1.SetReplicationResponse
+	63, // 94: meridian.v1.ClusterService.RestoreRegion:output_type -> meridian.v1.RestoreRegionResponse
+	78, // [78:95] is the sub-list for method output_type
+	61, // [61:78] is the sub-list for method input_type
+	61, // [61:61] is the sub-list for extension type_name
+	61, // [61:61] is the sub-list for extension extendee
+	0,  // [0:61] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_cluster_proto_init() }

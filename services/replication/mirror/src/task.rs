@@ -131,7 +131,8 @@ impl LinkTask {
         tick_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let relays = self.context.policy.history_regions(&self.context.region);
         let candidates = self.context.sources.history_candidates(&relays).into_iter();
-        let dials = candidates.map(|node| self.connect(Some(node), Duration::ZERO, CONNECT_TIMEOUT)).collect();
+        let dials =
+            candidates.map(|node| self.connect(Some(node), Duration::ZERO, CONNECT_TIMEOUT)).collect();
         let history_source = find_nearer_source(dials, self.context.region.clone()).await;
         self.context.sources.copy_history_from(history_source);
         let first_source = self.context.sources.next_source();

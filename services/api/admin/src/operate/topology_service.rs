@@ -5,8 +5,8 @@ use tonic::{Request, Response, Status};
 
 use super::add_region::add_region;
 use super::joining::list_regions;
-use super::shard_count::set_shard_count;
 use super::remove_region::{get_region_removal, remove_region};
+use super::shard_count::set_shard_count;
 use crate::admin::Admin;
 
 /// Implements TopologyService.

@@ -134,7 +134,13 @@ impl GroupCall<'_> {
     fn may_take_over(&self, state: &GroupState) -> bool {
         // A joining region may have mirrored only the group's oldest commits.
         let local_region = self.manager.host().local_origin().region;
-        if self.manager.catalog().state().region(local_region).is_some_and(|row| row.state == RegionState::Joining) {
+        if self
+            .manager
+            .catalog()
+            .state()
+            .region(local_region)
+            .is_some_and(|row| row.state == RegionState::Joining)
+        {
             return false;
         }
         matches!(state.active_region, ActiveRegion::Remote(_, active_at) if active_at.elapsed() >= TAKEOVER_TIMEOUT)

@@ -111,7 +111,7 @@ record . consume urgent --until-latest --region sa
 record . consume sales --tenant shop --until-latest --region sa
 record . invoice replay INV-000001
 
-# `dev add-region` takes any free ports. Register others, outside the range of the tests' nodes, because the catalog keeps them.
+# `dev add-region` may fall back to any free ports. Register fixed ones, outside the range of the tests' nodes: the catalog keeps them.
 for id in 4 5; do
     node=$(jq -c ".nodes[] | select(.id == $id)" "$data/dev.json")
     config=$data/$(jq -r .name <<<"$node")/node.toml

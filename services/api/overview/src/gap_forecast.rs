@@ -6,7 +6,7 @@
 
 use meridian_wire::v1::{WorldLink, WorldRegion};
 
-/// What the forecast needs to know about a link and its origin. Times are in seconds from now, and rates are in bytes
+/// The state of a link and its origin, as input to the forecast. Times are in seconds from now, and rates are in bytes
 /// per second.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct GapForecast {

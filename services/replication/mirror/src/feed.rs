@@ -144,7 +144,7 @@ impl ActiveFetch {
     }
 }
 
-/// Whose turn it is among the shards of one priority.
+/// The scheduling state of the shards of one priority.
 #[derive(Clone, Copy, Debug)]
 struct Turns {
     /// The round-robin position among catch-up shards (index 0) and live shards (index 1).

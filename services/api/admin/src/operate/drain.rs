@@ -25,7 +25,7 @@ pub(super) type Survey = BTreeMap<NodeId, v1::ReadLogEndsResponse>;
 /// of the shards that `is_included` selects. Takes at least a second.
 ///
 /// # Errors
-/// What the region is waiting for, as a phrase that follows "waiting for".
+/// The unmet condition, as a phrase that follows "waiting for".
 pub async fn check_drained(
     admin: &Admin,
     region: RegionId,

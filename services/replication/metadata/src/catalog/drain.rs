@@ -35,7 +35,7 @@ pub struct ShardLog {
 /// region may have the longest copy.
 ///
 /// # Errors
-/// What the region is waiting for, as a phrase that follows "waiting for".
+/// The unmet condition, as a phrase that follows "waiting for".
 pub fn check_drained(
     catalog: &Catalog,
     region: RegionId,

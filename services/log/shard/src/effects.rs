@@ -5,7 +5,13 @@ use meridian_storage::index::{FrameEffects, ProducerBatch, TransactionStep};
 use meridian_storage::{Frame, FrameKind, FrameLocation};
 use meridian_types::Timestamp;
 
-/// Returns the index updates for `frame`, which is stored at the given location.
+/// Returns the batch in an `Events` frame, whose payload may be only a [prefix](meridian_storage::FramePrefixes).
+pub(crate) fn batch_of(frame: &Frame) -> Option<BatchView<'_>> {
+    BatchView::from_prefix(&frame.payload, frame.header.payload_len as usize).ok()
+}
+
+/// Returns the index updates for `frame`, which is stored at the given location. Uses only the frame's
+/// [prefix](meridian_storage::FramePrefixes).
 pub fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
     let header = frame.header;
     let state_rows_payload = (header.kind == FrameKind::CursorCommit).then(|| frame.payload.clone());
@@ -22,7 +28,7 @@ pub fn frame_effects(frame: &Frame, location: FrameLocation) -> FrameEffects {
     }
     // Stored batches were validated, so parsing should not fail. If it does, index the frame without producer data,
     // because it still occupies its offsets.
-    let Ok(view) = BatchView::new(&frame.payload) else { return base_effects };
+    let Some(view) = batch_of(frame) else { return base_effects };
     let producer =
         Sequence::new(view.base_sequence()).filter(|_| view.producer_id().is_some()).map(|first_sequence| {
             ProducerBatch {

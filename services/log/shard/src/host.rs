@@ -10,7 +10,8 @@ use meridian_batch::MaybeTraces;
 use meridian_storage::compaction::CompactionError;
 use meridian_storage::index::{FrameEffects, Index, IndexError, LaneState};
 use meridian_storage::{
-    DroppedRun, Entry, FrameKind, RecoveredShard, RecoveredVolume, Submission, VolumeReader, WriterHandle,
+    DroppedRun, Entry, FrameKind, FramePrefixes, RecoveredShard, RecoveredVolume, Submission, VolumeReader,
+    WriterHandle,
 };
 use meridian_types::{
     Boot, Clock, Lane, LeaderEpoch, NodeId, Offset, Origin, Partition, Seq, ShardId, ShardNo, ShardRange,
@@ -214,8 +215,9 @@ impl ShardHost {
                 }
                 continue;
             }
-            let handle =
-                host.start_shard(id, lanes.remove(&id).unwrap_or_default(), recovered_shards.remove(&id))?;
+            let (lanes, recovered_shard) =
+                (lanes.remove(&id).unwrap_or_default(), recovered_shards.remove(&id));
+            let handle = host.start_shard(id, lanes, recovered_shard, &recovered.frame_prefixes)?;
             host.shards.lock().insert(id, handle);
         }
         Ok(host)
@@ -226,6 +228,7 @@ impl ShardHost {
         shard: ShardId,
         lanes: LaneSummary,
         recovered_shard: Option<RecoveredShard>,
+        frame_prefixes: &FramePrefixes,
     ) -> Result<ShardHandle, OpenError> {
         let SharedResources { config, index, volume, .. } = &self.shared;
         let kind = if shard.origin == config.local_origin { ShardKind::Origin } else { ShardKind::Mirror };
@@ -258,7 +261,7 @@ impl ShardHost {
         let mut plan =
             OpenPlan::new(recovered_shard.as_ref(), applied_seq, self.has_hidden_damage, is_past_incarnation);
         for (seq, location) in std::mem::take(&mut plan.frames_to_replay) {
-            let frame = match volume.read_expected_frame(location, shard, seq) {
+            let frame = match frame_prefixes.read(volume, location, shard, seq) {
                 Ok(frame) => frame,
                 Err(error) => {
                     tracing::error!(%shard, %seq, %error, "cannot read a stored frame");
@@ -365,7 +368,7 @@ impl ShardHost {
         if (self.is_erased)(shard.no) {
             return Err(OpenError::Erased);
         }
-        let handle = self.start_shard(shard, LaneSummary::default(), None)?;
+        let handle = self.start_shard(shard, LaneSummary::default(), None, &FramePrefixes::default())?;
         shards.insert(shard, handle.clone());
         Ok(handle)
     }

@@ -25,6 +25,7 @@ use meridian_types::{
     Timestamp,
 };
 
+use crate::effects::batch_of;
 use crate::message::{LogPoint, Message};
 use crate::{
     Effect, Election, FenceResponse, Input, LogPositions, PublishRejection, ReplicationError, invariants,
@@ -606,7 +607,7 @@ fn idempotent_producer_of(frame: &Frame) -> Option<Producer> {
     if frame.header.kind != FrameKind::Events {
         return None;
     }
-    let view = meridian_batch::BatchView::new(&frame.payload).ok()?;
+    let view = batch_of(frame)?;
     let sequence = meridian_batch::Sequence::new(view.base_sequence())?;
     let (id, epoch) = (view.producer_id(), view.producer_epoch());
     id.is_some().then_some(Producer { id, epoch, sequence })

@@ -85,7 +85,7 @@ impl VolumeFiles {
 
     /// Returns the cache of open read handles. The cache can also open files that have not been added to this
     /// `VolumeFiles`.
-    pub fn cache(&self) -> &OpenFileCache {
+    pub fn cache(&self) -> &Arc<OpenFileCache> {
         &self.cache
     }
 }

@@ -130,6 +130,11 @@ impl<'a> Replay<'a> {
         })
     }
 
+    /// Returns whether the index has applied a frame that was added to this replay.
+    pub fn is_applied(&self, header: &FrameHeader) -> bool {
+        self.shards.get(&header.shard_id()).is_some_and(|shard| header.seq <= shard.applied_seq)
+    }
+
     /// Records that damage at this point in the volume destroyed entries whose shards and seqs are unknown.
     pub fn record_hidden_entries(&mut self) {
         self.hidden_damage_count += 1;
@@ -169,7 +174,7 @@ impl<'a> Replay<'a> {
             return;
         }
         // A checkpoint replaces all the frames that it covers.
-        shard.moved_frames.retain(|seq, _| !(header.seq..=header.last_seq()).contains(seq));
+        remove_range(&mut shard.moved_frames, header.seq..=header.last_seq());
         if is_intact {
             shard.moved_frames.insert(header.seq, (header, location));
         } else {
@@ -400,9 +405,7 @@ impl ShardReplay {
             .map(|frame| (frame.seq, frame.location))
             .collect();
         for (seq, (header, location)) in unapplied_moved_frames {
-            if header.last_seq() > seq {
-                frames.retain(|existing, _| !(seq..=header.last_seq()).contains(existing));
-            }
+            remove_range(&mut frames, seq..=header.last_seq());
             frames.insert(seq, location);
         }
         RecoveredShard {
@@ -417,5 +420,14 @@ impl ShardReplay {
             moved_frames: self.moved_frames.into_iter().map(|(seq, (_, location))| (seq, location)).collect(),
             doubt_from: self.doubt_from,
         }
+    }
+}
+
+/// Removes a range of seqs, without visiting the map's other entries.
+fn remove_range<T>(map: &mut BTreeMap<Seq, T>, seqs: RangeInclusive<Seq>) {
+    while let Some(seq) = map.range(*seqs.start()..).next().map(|(seq, _)| *seq)
+        && seq <= *seqs.end()
+    {
+        map.remove(&seq);
     }
 }

@@ -270,6 +270,12 @@ impl ShardHost {
                 }
             };
             if frame.header.kind == FrameKind::Checkpoint {
+                let next_seq = replica.log_end().seq.next();
+                if seq > next_seq {
+                    tracing::error!(%shard, seq = %next_seq, "the shard's log is broken: a frame before a checkpoint is missing");
+                    plan.mark_broken_at(next_seq);
+                    break;
+                }
                 // Apply the frames that precede the checkpoint first. This is safe because a checkpoint is written
                 // only after all earlier frames were applied.
                 let earlier_effects: Vec<FrameEffects> =

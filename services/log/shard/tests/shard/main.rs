@@ -8,5 +8,6 @@ mod erase;
 mod host;
 mod node;
 mod past_incarnation;
+mod rebuild;
 mod removed;
 mod retention_holds;

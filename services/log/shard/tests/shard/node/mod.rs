@@ -25,7 +25,7 @@ pub const LOCAL_ORIGIN: Origin = Origin::first(RegionId(1));
 pub const MIRROR_SHARD: ShardId = ShardId { origin: Origin::first(RegionId(2)), no: ShardNo(5) };
 pub const SHARD_COUNT: u16 = 2;
 const LOCAL_NODE: NodeId = NodeId(1);
-const VOLUME_CONFIG: VolumeConfig =
+pub const VOLUME_CONFIG: VolumeConfig =
     VolumeConfig { file_bytes: 64 << 10, max_round_bytes: 16 << 10, spare_files: 1, reserve_bytes: 0 };
 
 /// The simulated node's disk, index store and settings, which survive a restart.
@@ -45,6 +45,8 @@ pub struct SimNode {
     pub reserve_bytes: u64,
     /// Numbers of the shards that the node must not store any more.
     pub erased_shards: Arc<Mutex<Vec<ShardNo>>>,
+    /// Whether shards replay whole frames from the disk, instead of the prefixes that recovery kept.
+    pub replays_whole_frames: bool,
 }
 
 /// One run of the node, from start to shutdown or crash.
@@ -81,6 +83,7 @@ impl SimNode {
             writer_idle_delay: Duration::from_millis(1),
             reserve_bytes: VOLUME_CONFIG.reserve_bytes,
             erased_shards: Arc::default(),
+            replays_whole_frames: false,
         }
     }
 
@@ -91,11 +94,15 @@ impl SimNode {
         let applied_seq_of =
             |shard| index.applied_mark(shard).expect("a mark").map_or(Seq::ZERO, |mark| mark.seq);
         let config = VolumeConfig { reserve_bytes: self.reserve_bytes, ..VOLUME_CONFIG };
-        let (volume, recovery) = match Volume::open(Arc::new(self.disk.clone()), config, &applied_seq_of) {
+        let (volume, mut recovery) = match Volume::open(Arc::new(self.disk.clone()), config, &applied_seq_of)
+        {
             Ok(open_result) => open_result,
             Err(VolumeError::Io { .. }) => return None,
             Err(error) => panic!("{error}"),
         };
+        if self.replays_whole_frames {
+            recovery.frame_prefixes = Default::default();
+        }
         let reader = volume.reader();
         let (failed_tx, disk_failed) = watch::channel(false);
         let config = WriterConfig { empty_round_delay: self.writer_idle_delay, ..WriterConfig::default() };

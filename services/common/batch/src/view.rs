@@ -19,9 +19,17 @@ impl<'a> BatchView<'a> {
     /// # Errors
     /// [`BatchError::CutShort`], [`BatchError::Length`] or [`BatchError::Magic`].
     pub fn new(bytes: &'a [u8]) -> Result<Self, BatchError> {
+        Self::from_prefix(bytes, bytes.len())
+    }
+
+    /// Wraps the first `bytes` of a batch of `batch_len` bytes. The view's records end where `bytes` ends.
+    ///
+    /// # Errors
+    /// Same as [`BatchView::new`].
+    pub fn from_prefix(bytes: &'a [u8], batch_len: usize) -> Result<Self, BatchError> {
         let header = bytes.first_chunk().ok_or(BatchError::CutShort { bytes: bytes.len() })?;
         let view = Self { header, bytes };
-        let (declared, actual) = (view.batch_length(), bytes.len() - layout::LEADER_EPOCH);
+        let (declared, actual) = (view.batch_length(), batch_len.saturating_sub(layout::LEADER_EPOCH));
         if usize::try_from(declared) != Ok(actual) {
             return Err(BatchError::Length { declared, actual });
         }

@@ -15,11 +15,13 @@ use meridian_types::{Seq, ShardId, counted};
 use super::error::VolumeError;
 use super::file_cache::VolumeFiles;
 use super::file_header::{FileHeader, FileHeaderError, file_name};
+use super::file_loader::{LoadedFile, MIN_READ_AHEAD_BYTES, load_files};
+use super::frame_prefixes::FramePrefixes;
 use super::integrity::RoundIntegrity;
 use super::released::ReleasedFiles;
 use super::replay::{RecoveredShard, Replay};
 use super::replay_point::{EMPTY_LOG_TAIL, ReplayPoint};
-use crate::aligned::{AlignedBuf, BLOCK_BYTES, align_up};
+use crate::aligned::{BLOCK_BYTES, align_up};
 use crate::disk::{Disk, DiskFile};
 use crate::frame::{FRAME_HEADER_BYTES, FrameError, FrameHeader};
 use crate::identity::VolumeSecret;
@@ -31,6 +33,8 @@ use crate::round::{CrcSeed, ROUND_HEADER_BYTES, RoundError, RoundHeader};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveredVolume {
     pub shards: BTreeMap<ShardId, RecoveredShard>,
+    /// The parts of the shards' unapplied frames that the index needs.
+    pub frame_prefixes: FramePrefixes,
     /// Each shard's last promise to reject lower leader epochs.
     pub promises: BTreeMap<ShardId, Promise>,
     /// All damage found; empty on a healthy disk.
@@ -182,10 +186,12 @@ impl<'a> Recovery<'a> {
             recovery = create_recovery();
         }
         let mut position = None;
-        let mut buf = AlignedBuf::with_capacity(0);
-        for number in &file_numbers[recovery.recovered.files_skipped..] {
-            position = recovery.recover_file(*number, &mut buf)?;
-        }
+        let cache = Arc::clone(recovery.files.cache());
+        let unread_files = &file_numbers[recovery.recovered.files_skipped..];
+        load_files(&cache, unread_files, MIN_READ_AHEAD_BYTES, |loaded| {
+            position = recovery.recover_file(loaded)?;
+            Ok(())
+        })?;
         if let Some(position) = &mut position {
             let name = file_name(position.file_number);
             let open_result = recovery.files.cache().retry_on_fd_limit(|| disk.open_for_synced_writes(&name));
@@ -240,23 +246,9 @@ impl<'a> Recovery<'a> {
     }
 
     /// Replays one volume file. Returns the position at which writing resumes if this file is the last in the volume.
-    fn recover_file(
-        &mut self,
-        file_number: u64,
-        buf: &mut AlignedBuf,
-    ) -> Result<Option<WritePosition>, VolumeError> {
-        let name = file_name(file_number);
-        let wrap_io_error = |action| {
-            let name = name.clone();
-            move |source| VolumeError::Io { action, name, source }
-        };
-        let file = self.files.cache().get(file_number).map_err(wrap_io_error("open"))?;
-        // Sync before reading, because an earlier process may have died before its fsync and recovery must see only
-        // durable data.
-        file.sync_data().map_err(wrap_io_error("sync"))?;
-        let file_len = file.len().map_err(wrap_io_error("read"))?;
-        buf.set_len((file_len - file_len % BLOCK_BYTES as u64) as usize);
-        file.read_at_uncached(buf.bytes_mut(), 0).map_err(wrap_io_error("read"))?;
+    fn recover_file(&mut self, loaded: &LoadedFile) -> Result<Option<WritePosition>, VolumeError> {
+        let (file_number, file_len, buf) = (loaded.number, loaded.file_len, &loaded.buf);
+        let (name, file) = (file_name(file_number), Arc::clone(&loaded.file));
         (self.on_file)(file_number, buf.bytes());
         self.files.add(file_number, buf.len() as u64);
 
@@ -495,6 +487,9 @@ impl<'a> Recovery<'a> {
                         self.replay.add_moved_frame(header, location, is_intact);
                     }
                     Some(_) => return Ok((damaged_frames, true)),
+                }
+                if !self.replay.is_applied(&header) {
+                    self.recovered.frame_prefixes.add(&header, location, &remaining_bytes[..frame_len]);
                 }
                 byte_offset += frame_len;
             } else {

@@ -64,7 +64,15 @@ impl Reads {
         let cached_read = self.shard_of(lane).and_then(|shard| reader.cached_lane(shard, lane, from, limit));
         let lane_read = match cached_read {
             Some(lane_read) => lane_read,
-            None => run_blocking(move || reader.lane_frames(lane, from, limit)).await?,
+            None => {
+                let lane_reader = reader.clone();
+                let lane_read = run_blocking(move || lane_reader.lane_frames(lane, from, limit)).await?;
+                if reader.has_scheduled_reads() {
+                    // Read and verify the following frames while these are being delivered.
+                    drop(tokio::task::spawn_blocking(move || reader.read_ahead()));
+                }
+                lane_read
+            }
         };
         if lane_read.frames.is_empty() && from < lane_read.end_offset {
             // No events are retained between `from` and the end offset observed before the read.

@@ -9,6 +9,7 @@ use meridian_storage::index::{
     Index, IndexError, IndexedFrame, LaneChanges, LaneState, OpenTransaction, ProducerState,
     TransactionStatuses,
 };
+use meridian_storage::volume::ReadPurpose;
 use meridian_storage::{
     ChainHash, Frame, FrameHeader, FrameLocation, ReadError as VolumeReadError, StateRow, VolumeReader,
 };
@@ -27,6 +28,8 @@ const INITIAL_LOOKUP_ROWS: usize = 32;
 /// Avoids reading mostly other shards' data. A span of a volume file is read in one piece only if the shard's frames
 /// make up at least 1/`MAX_READ_AMPLIFICATION` of the bytes from its first to its last frame in the span.
 const MAX_READ_AMPLIFICATION: u64 = 32;
+/// A read with a smaller limit is a lookup rather than part of a sequence, so nothing is read ahead for it.
+const MIN_SEQUENTIAL_READ_BYTES: usize = 32 << 10;
 
 /// An error from reading stored data.
 #[derive(Debug, thiserror::Error)]
@@ -82,9 +85,11 @@ impl ReadSpan {
 }
 
 /// Returns the aligned file span that contains the first frame of `locations`, or `None` if the span holds too few of
-/// the requested frames to be worth reading in one piece.
+/// the requested frames to be worth reading in one piece. A large frame is read on its own, which avoids
+/// joining the parts of a frame that crosses spans.
 fn find_dense_span(locations: &[(ShardId, Seq, FrameLocation)], span_bytes: u64) -> Option<ReadSpan> {
-    let (_, _, first_location) = locations.first()?;
+    let (_, _, first_location) =
+        locations.first().filter(|(_, _, location)| location.len < VolumeReader::LARGE_FRAME_BYTES)?;
     let read_span = ReadSpan {
         file: first_location.file_number,
         span_index_in_file: first_location.byte_offset / span_bytes,
@@ -194,14 +199,17 @@ impl Reader {
             }
             Ok(rows.into_iter().map(|(seq, location)| (shard, seq, location)).collect())
         };
-        let span_bytes = self.volume.span_bytes();
-        self.read_frames_within_limit(next_locations, max_bytes, |locations| {
-            find_dense_span(locations, span_bytes)
-        })
+        self.read_frames_within_limit(next_locations, max_bytes, ReadPurpose::Replication)
     }
 
-    /// Prefetches the part of the volume that follows the most recent read.
+    /// Returns whether recent reads stopped before large frames that [`Reader::read_ahead`] has not loaded yet.
+    pub fn has_scheduled_reads(&self) -> bool {
+        self.volume.has_scheduled_reads()
+    }
+
+    /// Prefetches the frames that follow the most recent reads. Call this while their results are being sent.
     pub fn read_ahead(&self) {
+        self.volume.read_scheduled_frames();
         self.volume.prefetch_next_span();
     }
 
@@ -370,7 +378,7 @@ impl Reader {
             Ok(rows.into_iter().map(|row| (state.shard, row.seq, row.location)).collect())
         };
         Ok(LaneFrames {
-            frames: self.read_frames_within_limit(next_locations, max_bytes, |_| None)?,
+            frames: self.read_frames_within_limit(next_locations, max_bytes, ReadPurpose::Delivery)?,
             end_offset: state.end,
         })
     }
@@ -381,40 +389,42 @@ impl Reader {
         self.tail(shard)?.lanes_after(seq)
     }
 
-    /// Reads the frames that `next_locations` lists, up to `max_bytes`. `choose_window` may select a span of a file to
-    /// fetch with a single read; no frames beyond that span are then returned.
+    /// Reads the frames that `next_locations` lists, up to `max_bytes`. Replication may fetch a span of a file with a
+    /// single read; no frames beyond that span are then returned.
     fn read_frames_within_limit(
         &self,
         mut next_locations: impl FnMut(usize) -> Result<Vec<(ShardId, Seq, FrameLocation)>, IndexError>,
         max_bytes: usize,
-        choose_window: impl Fn(&[(ShardId, Seq, FrameLocation)]) -> Option<ReadSpan>,
+        purpose: ReadPurpose,
     ) -> Result<Vec<Frame>, ReadError> {
         let mut frames = Vec::new();
         let (mut bytes, mut count) = (0, INITIAL_LOOKUP_ROWS);
-        let (mut active_window, mut span_reader) = (None, self.volume.span_reader());
+        let (mut active_span, mut span_reader) = (None, self.volume.span_reader());
         loop {
             let locations = next_locations(count)?;
             let is_last_lookup = locations.len() < count;
-            if bytes == 0 {
-                active_window = choose_window(&locations);
+            if bytes == 0 && purpose == ReadPurpose::Replication {
+                active_span = find_dense_span(&locations, self.volume.span_bytes());
             }
-            for (shard, seq, location) in locations {
-                let is_outside_span = |choose_window: &ReadSpan| !choose_window.contains(location);
+            for (index, &(shard, seq, location)) in locations.iter().enumerate() {
                 let exceeds_read_limit = bytes + location.len as usize > max_bytes
-                    || active_window.as_ref().is_some_and(is_outside_span);
+                    || active_span.as_ref().is_some_and(|span: &ReadSpan| !span.contains(location));
                 if bytes > 0 && exceeds_read_limit {
+                    if active_span.is_none() && max_bytes >= MIN_SEQUENTIAL_READ_BYTES {
+                        self.schedule_next_read(&locations[index..], max_bytes, purpose);
+                    }
                     return Ok(frames);
                 }
                 bytes += location.len as usize;
                 let frame = match self.tail(shard).and_then(|tail| tail.get(seq)) {
                     Some(frame) => Ok(frame),
-                    None if active_window.is_some() => {
+                    None if active_span.is_some() => {
                         self.quarantine_on_error(shard, seq, span_reader.read(location, shard, seq))
                     }
                     None => self.quarantine_on_error(
                         shard,
                         seq,
-                        self.volume.read_expected_frame(location, shard, seq),
+                        self.volume.read_cached_frame(location, shard, seq, purpose),
                     ),
                 };
                 match frame {
@@ -428,6 +438,24 @@ impl Reader {
                 return Ok(frames);
             }
             count = MAX_LOOKUP_ROWS.min(count * 2);
+        }
+    }
+
+    /// Schedules read-ahead of the frames in `locations` that the next read of `max_bytes` will return.
+    fn schedule_next_read(
+        &self,
+        locations: &[(ShardId, Seq, FrameLocation)],
+        max_bytes: usize,
+        purpose: ReadPurpose,
+    ) {
+        let mut bytes = 0;
+        for (index, &(shard, seq, location)) in locations.iter().enumerate() {
+            bytes += location.len as usize;
+            let is_in_tail = || self.tail(shard).is_some_and(|tail| tail.get(seq).is_some());
+            if (index > 0 && bytes > max_bytes) || is_in_tail() {
+                return;
+            }
+            self.volume.schedule_read(location, purpose);
         }
     }
 

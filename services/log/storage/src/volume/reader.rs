@@ -1,6 +1,6 @@
 //! Reads frames from a volume by location.
 //!
-//! CRCs are checked on every read, and unsynced bytes are never returned.
+//! CRCs are checked on every read from the disk, and unsynced bytes are never returned.
 
 use std::io;
 use std::sync::Arc;
@@ -8,8 +8,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use meridian_types::{Seq, ShardId};
 
+use super::buffer_pool::BufferPool;
 use super::error::ReadError;
 use super::file_cache::{VolumeFile, VolumeFiles};
+use super::frame_cache::{FrameCache, MIN_LARGE_FRAME_BYTES, ReadPurpose};
 use super::scan::ScannedFile;
 use super::span_cache::{MAX_SPAN_BYTES, SpanCache};
 use crate::aligned::{AlignedBuf, BLOCK_BYTES, align_up};
@@ -20,11 +22,27 @@ use crate::location::FrameLocation;
 /// Bytes read at a time when scanning a file, so that writes do not wait behind a whole-file read.
 const SCAN_CHUNK_BYTES: usize = 1024 * 1024;
 
+/// The memory that all readers of a volume share.
+pub(super) struct ReadCaches {
+    spans: SpanCache,
+    frames: FrameCache,
+    buffers: Arc<BufferPool>,
+}
+
+impl ReadCaches {
+    /// Creates empty caches for volume files of size `file_bytes`.
+    pub fn new(file_bytes: u64) -> Self {
+        let buffers = Arc::<BufferPool>::default();
+        let spans = SpanCache::new(file_bytes, Arc::clone(&buffers));
+        Self { spans, frames: FrameCache::new(Arc::clone(&buffers)), buffers }
+    }
+}
+
 /// Reads frames from a volume on any thread, concurrently with the writer.
 #[derive(Clone)]
 pub struct VolumeReader {
     files: Arc<VolumeFiles>,
-    span_cache: Arc<SpanCache>,
+    caches: Arc<ReadCaches>,
     secret: VolumeSecret,
 }
 
@@ -37,9 +55,11 @@ impl std::fmt::Debug for VolumeReader {
 impl VolumeReader {
     /// Maximum size of a span, the aligned chunk of a file that is read and cached as a unit.
     pub const SPAN_BYTES_MAX: u64 = MAX_SPAN_BYTES;
+    /// Minimum size of a frame that [`VolumeReader::read_cached_frame`] caches and that can be read ahead.
+    pub const LARGE_FRAME_BYTES: u32 = MIN_LARGE_FRAME_BYTES;
 
-    pub(super) fn new(files: Arc<VolumeFiles>, span_cache: Arc<SpanCache>, secret: VolumeSecret) -> Self {
-        Self { files, span_cache, secret }
+    pub(super) fn new(files: Arc<VolumeFiles>, caches: Arc<ReadCaches>, secret: VolumeSecret) -> Self {
+        Self { files, caches, secret }
     }
 
     /// Returns each file's number and length in ascending order. The last file is still being written.
@@ -73,16 +93,16 @@ impl VolumeReader {
     /// Returns the size in bytes of a span, the unit in which the span cache reads volume files. Spans start at
     /// multiples of this size.
     pub fn span_bytes(&self) -> u64 {
-        self.span_cache.span_bytes
+        self.caches.spans.span_bytes
     }
 
     /// Returns the number of spans (aligned chunks of a file) that are cached in memory.
     pub fn cached_span_count(&self) -> usize {
-        self.span_cache.cached_count()
+        self.caches.spans.cached_count()
     }
 
     pub(super) fn span_cache(&self) -> &SpanCache {
-        &self.span_cache
+        &self.caches.spans
     }
 
     pub(super) fn file(&self, number: u64) -> Option<Arc<VolumeFile>> {
@@ -119,6 +139,42 @@ impl VolumeReader {
         check_shard_and_seq(frame.header, location, shard, seq).map(|()| frame)
     }
 
+    /// Like [`VolumeReader::read_expected_frame`], but a large frame comes from the frame cache or from a direct read.
+    ///
+    /// # Errors
+    /// Same as [`VolumeReader::read_expected_frame`].
+    pub fn read_cached_frame(
+        &self,
+        location: FrameLocation,
+        shard: ShardId,
+        seq: Seq,
+        purpose: ReadPurpose,
+    ) -> Result<Frame, ReadError> {
+        if location.len >= MIN_LARGE_FRAME_BYTES
+            && let Some(frame) = self.caches.frames.get(&self.files, location, purpose)
+        {
+            return check_shard_and_seq(frame.header, location, shard, seq).map(|()| frame);
+        }
+        // If a large frame could not be read, this read reports why.
+        self.read_expected_frame(location, shard, seq)
+    }
+
+    /// Schedules a frame for [`VolumeReader::read_scheduled_frames`], if it is large and the frame cache has room.
+    pub fn schedule_read(&self, location: FrameLocation, purpose: ReadPurpose) {
+        if location.len >= MIN_LARGE_FRAME_BYTES {
+            self.caches.frames.schedule(location, purpose);
+        }
+    }
+
+    pub fn has_scheduled_reads(&self) -> bool {
+        self.caches.frames.has_scheduled()
+    }
+
+    /// Reads and verifies the scheduled frames, so that [`VolumeReader::read_cached_frame`] finds them in memory.
+    pub fn read_scheduled_frames(&self) {
+        self.caches.frames.read_ahead(&self.files);
+    }
+
     /// Returns the newest file's number and synced length, which advance with every write.
     pub fn write_position(&self) -> (u64, u64) {
         self.files.current_file().map_or((0, 0), |file| (file.number(), file.synced_len()))
@@ -131,12 +187,16 @@ impl VolumeReader {
 
     /// Prefetches the next span (a large aligned chunk of a volume file). Call this while processing the previous read.
     pub fn prefetch_next_span(&self) {
-        self.span_cache.read_ahead(|file| self.file(file));
+        self.caches.spans.read_ahead(|file| self.file(file));
     }
 
-    /// Frees the cached file chunks if none was used since the last call.
+    /// Frees the cached spans and frames that were not used since the last call.
     pub fn evict_idle_spans(&self) {
-        self.span_cache.evict_if_idle();
+        let (has_no_spans, has_no_frames) =
+            (self.caches.spans.evict_if_idle(), self.caches.frames.evict_idle());
+        if has_no_spans && has_no_frames {
+            self.caches.buffers.clear();
+        }
     }
 
     /// Like [`VolumeReader::read_expected_frame`], but bypasses the page cache.

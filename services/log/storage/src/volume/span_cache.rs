@@ -11,12 +11,13 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
+use super::buffer_pool::BufferPool;
 use super::file_cache::VolumeFile;
-use crate::aligned::{AlignedBuf, BLOCK_BYTES};
+use crate::aligned::BLOCK_BYTES;
 
 pub(super) const MAX_SPAN_BYTES: u64 = 2 * 1024 * 1024;
 const MIN_SPANS_PER_FILE: u64 = 16;
-/// Maximum number of spans (fixed-size parts of volume files) in the cache. The buffer pool has the same limit.
+/// Maximum number of spans (fixed-size parts of volume files) in the cache.
 const MAX_CACHED_SPANS: usize = 6;
 
 /// An LRU cache of fixed-size spans of volume files.
@@ -24,7 +25,7 @@ pub(super) struct SpanCache {
     /// Size of a span. Spans start at multiples of this size.
     pub span_bytes: u64,
     cached_spans: Mutex<VecDeque<CachedSpan>>,
-    buffer_pool: Arc<Mutex<Vec<AlignedBuf>>>,
+    buffer_pool: Arc<BufferPool>,
     /// File number and span number of the span to prefetch, which follows the most recently used one.
     prefetch_target: Mutex<Option<(u64, u64)>>,
     recently_used: AtomicBool,
@@ -39,11 +40,11 @@ struct CachedSpan {
 
 impl SpanCache {
     /// Creates a cache for volume files of size `file_bytes`.
-    pub fn new(file_bytes: u64) -> Self {
+    pub fn new(file_bytes: u64, buffer_pool: Arc<BufferPool>) -> Self {
         let block_bytes = BLOCK_BYTES as u64;
         let span_bytes =
             (file_bytes / MIN_SPANS_PER_FILE / block_bytes * block_bytes).clamp(block_bytes, MAX_SPAN_BYTES);
-        let (cached_spans, buffer_pool, prefetch_target) = Default::default();
+        let (cached_spans, prefetch_target) = Default::default();
         Self { span_bytes, cached_spans, buffer_pool, prefetch_target, recently_used: AtomicBool::new(false) }
     }
 
@@ -97,12 +98,13 @@ impl SpanCache {
         }
     }
 
-    /// Frees all memory if nothing was read since the last call.
-    pub fn evict_if_idle(&self) {
-        if !self.recently_used.swap(false, Ordering::Relaxed) {
+    /// Evicts all spans if nothing was read since the last call, and returns whether it did.
+    pub fn evict_if_idle(&self) -> bool {
+        let is_idle = !self.recently_used.swap(false, Ordering::Relaxed);
+        if is_idle {
             self.cached_spans.lock().clear();
-            self.buffer_pool.lock().clear();
         }
+        is_idle
     }
 
     pub fn cached_count(&self) -> usize {
@@ -110,31 +112,7 @@ impl SpanCache {
     }
 
     fn read_span_from_disk(&self, volume_file: &VolumeFile, start_byte: u64) -> Option<Bytes> {
-        let buffer = self.buffer_pool.lock().pop();
-        let mut buffer = buffer.unwrap_or_else(|| AlignedBuf::zeroed(self.span_bytes as usize));
-        volume_file.read_at_uncached(buffer.bytes_mut(), start_byte).ok()?;
-        Some(Bytes::from_owner(PooledBuffer { buffer: Some(buffer), pool: Arc::clone(&self.buffer_pool) }))
-    }
-}
-
-/// A buffer that returns to its pool when dropped. Buffers are reused because the page faults of newly allocated memory
-/// take longer than the disk read.
-struct PooledBuffer {
-    buffer: Option<AlignedBuf>,
-    pool: Arc<Mutex<Vec<AlignedBuf>>>,
-}
-
-impl AsRef<[u8]> for PooledBuffer {
-    fn as_ref(&self) -> &[u8] {
-        self.buffer.as_ref().map_or(&[], AlignedBuf::bytes)
-    }
-}
-
-impl Drop for PooledBuffer {
-    fn drop(&mut self) {
-        let mut buffers = self.pool.lock();
-        if buffers.len() < MAX_CACHED_SPANS {
-            buffers.extend(self.buffer.take());
-        }
+        let read_span = |buffer: &mut [u8]| volume_file.read_at_uncached(buffer, start_byte);
+        self.buffer_pool.read(self.span_bytes as usize, read_span).ok()
     }
 }

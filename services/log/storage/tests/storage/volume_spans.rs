@@ -1,10 +1,12 @@
-//! Tests that span reads return the same frames as individual reads.
+//! Tests that span reads and cached reads of large frames return the same frames as individual reads.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::common::{VolumeModel, formatted_disk, shard};
-use meridian_storage::volume::file_name;
-use meridian_storage::{Entry, FrameLocation, ReadError, SimDisk, Volume, VolumeConfig};
+use meridian_storage::disk::{DiskObserver, ObservedDisk};
+use meridian_storage::volume::{ReadPurpose, file_name};
+use meridian_storage::{Entry, FrameLocation, ReadError, SimDisk, Volume, VolumeConfig, VolumeReader};
 use meridian_types::{LogEpoch, Seq, ShardId};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::seq::SliceRandom;
@@ -120,4 +122,65 @@ fn does_not_cache_unsynced_spans() {
         // frames.
         assert_eq!(reader.span_reader().read(locations[0].unwrap(), shard(0), seq).unwrap(), frame);
     }
+}
+
+#[test]
+fn cached_reads_match_single_reads_and_report_damage() {
+    let disk = formatted_disk(4);
+    let (volume, frames) = build_volume(&disk);
+    let reader = volume.reader();
+    let is_large = |location: &FrameLocation| location.len >= VolumeReader::LARGE_FRAME_BYTES;
+    let damaged = frames.iter().map(|(_, _, location)| *location).find(is_large).unwrap();
+    assert!(disk.flip_bits(&file_name(damaged.file_number), damaged.byte_offset + 1000, 4));
+    for &(id, seq, location) in &frames {
+        if seq.0 % 2 == 0 {
+            reader.schedule_read(location, ReadPurpose::Delivery);
+            reader.read_scheduled_frames();
+        }
+        let read = |location, seq| reader.read_cached_frame(location, id, seq, ReadPurpose::Delivery);
+        if location == damaged {
+            assert!(matches!(read(location, seq), Err(ReadError::Damaged { .. })));
+            continue;
+        }
+        assert_eq!(read(location, seq).unwrap(), reader.read(location).unwrap());
+        assert!(matches!(read(location, seq.next()), Err(ReadError::WrongFrame { .. })));
+        let unsynced = FrameLocation { byte_offset: location.byte_offset + CONFIG.file_bytes, ..location };
+        assert!(matches!(read(unsynced, seq), Err(ReadError::OutOfBounds(_))));
+    }
+}
+
+#[derive(Default)]
+struct DirectReadCount(AtomicUsize);
+
+impl DiskObserver for DirectReadCount {
+    fn before_uncached_read(&self, _bytes: usize) {
+        self.0.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+#[test]
+fn large_frame_is_read_ahead_directly_and_reread_through_page_cache() {
+    let direct_reads = Arc::new(DirectReadCount::default());
+    let disk = Arc::new(ObservedDisk::new(formatted_disk(5), direct_reads.clone()));
+    let (mut volume, _) = Volume::open(disk, CONFIG, &|_| Seq::ZERO).unwrap();
+    let frame = VolumeModel::default().next_frame(shard(0), LogEpoch(1), vec![7; 200_000]);
+    let location = volume.write_round(&[Entry::Frame(frame.clone())]).unwrap()[0].unwrap();
+    let reader = volume.reader();
+    let count_direct_reads = |purpose| {
+        direct_reads.0.store(0, Ordering::Relaxed);
+        assert_eq!(reader.read_cached_frame(location, shard(0), frame.header.seq, purpose).unwrap(), frame);
+        direct_reads.0.load(Ordering::Relaxed)
+    };
+    let evict = || (0..2).for_each(|_| reader.evict_idle_spans());
+
+    direct_reads.0.store(0, Ordering::Relaxed);
+    reader.schedule_read(location, ReadPurpose::Delivery);
+    assert!(reader.has_scheduled_reads());
+    reader.read_scheduled_frames();
+    assert_eq!((reader.has_scheduled_reads(), direct_reads.0.load(Ordering::Relaxed)), (false, 1));
+    assert_eq!(count_direct_reads(ReadPurpose::Replication), 0, "the frame is cached");
+    evict();
+    assert_eq!(count_direct_reads(ReadPurpose::Delivery), 0, "a consumer's second read fills the page cache");
+    evict();
+    assert_eq!(count_direct_reads(ReadPurpose::Replication), 1);
 }

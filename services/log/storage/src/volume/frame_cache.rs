@@ -1,0 +1,176 @@
+//! Reads large frames with direct I/O, ahead of sequential readers, and briefly caches the verified frames.
+//!
+//! The log is mostly written with direct I/O, so older frames are not in the page cache, and filling the page cache
+//! costs several times the CPU of a direct read. A frame therefore goes through the page cache only when a consumer
+//! reads it from the disk a second time, which suggests that more consumers will follow.
+
+use std::collections::VecDeque;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::sync::{Arc, OnceLock};
+
+use parking_lot::Mutex;
+
+use super::buffer_pool::BufferPool;
+use super::file_cache::VolumeFiles;
+use crate::aligned::{BLOCK_BYTES, align_up};
+use crate::frame::{FRAME_HEADER_BYTES, FRAME_PAYLOAD_BYTES_MAX, Frame};
+use crate::location::FrameLocation;
+
+/// Smaller frames are read through the page cache, whose read-ahead combines them into fewer disk operations.
+pub(super) const MIN_LARGE_FRAME_BYTES: u32 = 128 << 10;
+/// Maximum total size of the frames that are cached or scheduled for read-ahead.
+const CAPACITY_BYTES: u64 = 16 << 20;
+/// Size of the table that recognises a repeated disk read.
+const HISTORY_SLOTS: usize = 8192;
+
+/// The kind of reader, which determines whether the page cache is worth filling.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ReadPurpose {
+    /// Any number of consumers may read the same frame.
+    Delivery,
+    /// Only a few mirrors and followers read the same frame.
+    Replication,
+}
+
+pub(super) struct FrameCache {
+    buffers: Arc<BufferPool>,
+    /// Oldest first.
+    entries: Mutex<VecDeque<CacheEntry>>,
+    /// Hashes of the locations that were read from the disk for delivery. A hash replaces an older one in its slot.
+    history: Mutex<Vec<u64>>,
+}
+
+/// The first thread that needs the frame loads it, while other threads wait. `None` if the read failed.
+type FrameSlot = Arc<OnceLock<Option<Frame>>>;
+
+struct CacheEntry {
+    location: FrameLocation,
+    frame: FrameSlot,
+    stage: Stage,
+    /// Whether the entry has been unused since the last call to [`FrameCache::evict_idle`].
+    is_idle: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// Waiting for [`FrameCache::read_ahead`].
+    Scheduled(ReadPurpose),
+    /// Loaded or being loaded, but not yet requested by a reader.
+    Prefetched,
+    /// Returned to a reader. Only such entries are evicted to make room, so that many readers cannot evict each other's
+    /// frames before using them.
+    Used,
+}
+
+impl FrameCache {
+    pub fn new(buffers: Arc<BufferPool>) -> Self {
+        Self { buffers, entries: Mutex::default(), history: Mutex::new(vec![0; HISTORY_SLOTS]) }
+    }
+
+    /// Returns the verified frame at `location`, or `None` if it cannot be read.
+    pub fn get(&self, files: &VolumeFiles, location: FrameLocation, purpose: ReadPurpose) -> Option<Frame> {
+        let slot = find_or_insert(&mut self.entries.lock(), location, Stage::Used).map(|entry| {
+            (entry.stage, entry.is_idle) = (Stage::Used, false);
+            Arc::clone(&entry.frame)
+        });
+        slot.unwrap_or_default().get_or_init(|| self.load(files, location, purpose)).clone()
+    }
+
+    /// Schedules a frame for [`Self::read_ahead`], unless it is already cached or the cache has no room.
+    pub fn schedule(&self, location: FrameLocation, purpose: ReadPurpose) {
+        find_or_insert(&mut self.entries.lock(), location, Stage::Scheduled(purpose));
+    }
+
+    pub fn has_scheduled(&self) -> bool {
+        self.entries.lock().iter().any(|entry| matches!(entry.stage, Stage::Scheduled(_)))
+    }
+
+    /// Loads the scheduled frames. Concurrent calls share the work.
+    pub fn read_ahead(&self, files: &VolumeFiles) {
+        while let Some((location, purpose, slot)) = self.claim_scheduled() {
+            slot.get_or_init(|| self.load(files, location, purpose));
+        }
+    }
+
+    /// Evicts the frames that were not used since the last call. Returns whether the cache is now empty.
+    pub fn evict_idle(&self) -> bool {
+        let mut entries = self.entries.lock();
+        entries.retain_mut(|entry| !std::mem::replace(&mut entry.is_idle, true));
+        entries.is_empty()
+    }
+
+    fn claim_scheduled(&self) -> Option<(FrameLocation, ReadPurpose, FrameSlot)> {
+        self.entries.lock().iter_mut().find_map(|entry| {
+            let Stage::Scheduled(purpose) = entry.stage else { return None };
+            entry.stage = Stage::Prefetched;
+            Some((entry.location, purpose, Arc::clone(&entry.frame)))
+        })
+    }
+
+    /// Reads the whole blocks that contain a frame, and verifies the frame.
+    fn load(&self, files: &VolumeFiles, location: FrameLocation, purpose: ReadPurpose) -> Option<Frame> {
+        let (file, len) = (files.get(location.file_number)?, location.len as usize);
+        let end_byte = location.byte_offset.checked_add(u64::from(location.len))?;
+        if end_byte > file.synced_len() || len > FRAME_HEADER_BYTES + FRAME_PAYLOAD_BYTES_MAX {
+            return None;
+        }
+        let start_in_block = location.byte_offset % BLOCK_BYTES as u64;
+        let start_byte = location.byte_offset - start_in_block;
+        let uses_page_cache = purpose == ReadPurpose::Delivery && self.record_disk_read(location);
+        let blocks = self.buffers.read((align_up(end_byte) - start_byte) as usize, |buffer| {
+            if uses_page_cache {
+                file.read_at(buffer, start_byte)
+            } else {
+                file.read_at_uncached(buffer, start_byte)
+            }
+        });
+        Frame::parse(blocks.ok()?.slice(start_in_block as usize..start_in_block as usize + len)).ok()
+    }
+
+    /// Returns whether the frame was recently read from the disk before.
+    fn record_disk_read(&self, location: FrameLocation) -> bool {
+        let mut hasher = DefaultHasher::new();
+        location.hash(&mut hasher);
+        let hash = hasher.finish();
+        std::mem::replace(&mut self.history.lock()[hash as usize % HISTORY_SLOTS], hash) == hash
+    }
+}
+
+/// Returns the entry for `location`, which is inserted at `stage` if it is missing. `None` if there is no room for it.
+fn find_or_insert(
+    entries: &mut VecDeque<CacheEntry>,
+    location: FrameLocation,
+    stage: Stage,
+) -> Option<&mut CacheEntry> {
+    if let Some(index) = entries.iter().position(|entry| entry.location == location) {
+        return entries.get_mut(index);
+    }
+    let size_of_entry = |entry: &CacheEntry| u64::from(entry.location.len);
+    let mut total_bytes = entries.iter().map(size_of_entry).sum::<u64>() + u64::from(location.len);
+    while total_bytes > CAPACITY_BYTES {
+        let oldest_used = entries.iter().position(|entry| entry.stage == Stage::Used)?;
+        total_bytes -= size_of_entry(&entries.remove(oldest_used)?);
+    }
+    entries.push_back(CacheEntry { location, frame: FrameSlot::default(), stage, is_idle: false });
+    entries.back_mut()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_cache_evicts_only_used_frames() {
+        let location = |file_number| FrameLocation { file_number, byte_offset: 4096, len: 4 << 20 };
+        let mut entries = VecDeque::new();
+        let stages = [Stage::Prefetched, Stage::Used, Stage::Prefetched, Stage::Used];
+        for (file_number, stage) in (0..).zip(stages) {
+            assert!(find_or_insert(&mut entries, location(file_number), stage).is_some());
+        }
+        let scheduled = Stage::Scheduled(ReadPurpose::Delivery);
+        let inserted =
+            [4, 5, 6].map(|file| find_or_insert(&mut entries, location(file), scheduled).is_some());
+        assert_eq!(inserted, [true, true, false]);
+        assert_eq!(entries.iter().map(|entry| entry.location.file_number).collect::<Vec<_>>(), [0, 2, 4, 5]);
+    }
+}

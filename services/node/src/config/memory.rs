@@ -37,9 +37,8 @@ const SUBSCRIPTION_MEMORY_BYTES: u64 = 768 << 10;
 /// Memory per inter-region link, in addition to `link_credit_bytes`: 8 MiB of flow-control window for each of the
 /// outbound and the inbound connection.
 const LINK_MEMORY_BYTES: u64 = (8 + 8) << 20;
-/// Memory for the volume reads that serve inter-region links. It covers the cached parts of volume files, and one
-/// buffer per cached part.
-const LINK_READ_MEMORY_BYTES: u64 = 24 << 20;
+/// Memory for volume reads: the cached spans of volume files, the cached large frames, and unused read buffers.
+const VOLUME_READ_MEMORY_BYTES: u64 = (12 + 20 + 12) << 20;
 /// Memory for serving one node of another region: two concurrent reads of up to 16 MiB each (a contiguous range of
 /// frames, or one maximum-size frame), plus a 4 MiB send buffer.
 const BYTES_PER_REMOTE_NODE: u64 = (2 * 16 + 4) << 20;
@@ -85,7 +84,7 @@ impl NodeConfig {
     ///   subscriptions' reads;
     /// - for each inbound link, twice its credit, its windows (one as wide as the credit), and the windows of an
     ///   additional connection to each other node of the source region;
-    /// - volume reads for nodes in other regions;
+    /// - the caches of volume reads, and volume reads for nodes in other regions;
     /// - frames fetched to repair damaged ones;
     /// - with tracing enabled, batches and spans queued for the collector.
     pub fn memory_bound(&self) -> ByteSize {
@@ -142,7 +141,7 @@ impl NodeConfig {
             ),
             extra_link_connections
                 .saturating_mul(limits.link_credit_bytes.0.saturating_add(EXTRA_CONNECTION_MEMORY_BYTES)),
-            LINK_READ_MEMORY_BYTES,
+            VOLUME_READ_MEMORY_BYTES,
             remote_node_count.saturating_mul(BYTES_PER_REMOTE_NODE),
             self.storage.max_round_bytes.0.saturating_mul(2),
             REPAIR_MEMORY_BYTES,

@@ -4,6 +4,7 @@
 //! drive it directly. It writes in rounds (one write and fsync each). It never writes round n+1 before round n is
 //! synced, never rewrites a block with acknowledged bytes, and never continues after a failed sync.
 
+mod buffer_pool;
 mod error;
 mod extent;
 mod file_cache;
@@ -11,6 +12,7 @@ mod file_header;
 mod file_loader;
 mod file_pool;
 mod fill_rate;
+mod frame_cache;
 mod frame_prefixes;
 mod integrity;
 mod reader;
@@ -39,6 +41,7 @@ pub use extent::Extent;
 pub use file_header::{FileHeader, FileHeaderError, file_name, file_number};
 pub(crate) use file_pool::FilePool;
 pub use frame_prefixes::FramePrefixes;
+pub use frame_cache::ReadPurpose;
 pub use reader::VolumeReader;
 pub use recovery::{Damage, DamageKind, RecoveredVolume, TornTail};
 pub use released::ReleasedFiles;
@@ -57,9 +60,9 @@ use crate::location::FrameLocation;
 use crate::record::{Entry, Promise};
 use crate::round::RoundBuilder;
 use file_cache::VolumeFiles;
+use reader::ReadCaches;
 use recovery::{Recovery, WritePosition, max_round_len, padded_round_len};
 use reserve_loan::ReserveLoan;
-use span_cache::SpanCache;
 use survey::DirListing;
 
 /// The marker file shows that the directory once had volume files, which distinguishes data loss from a new volume.
@@ -161,7 +164,7 @@ pub struct Volume {
     /// Whether the volume has no damage and no possibly lost frames.
     is_clean: bool,
     replay_points: PendingReplayPoints,
-    span_cache: Arc<SpanCache>,
+    read_caches: Arc<ReadCaches>,
     staged_round: RoundBuilder,
     staged_frame_ranges: Vec<Option<(u64, u32)>>,
     /// Each shard's last frame in the pending write, with byte offsets relative to the start of that write.
@@ -276,7 +279,7 @@ impl Volume {
             released_files: recovery_outcome.released_files,
             is_clean,
             replay_points: PendingReplayPoints::default(),
-            span_cache: Arc::new(SpanCache::new(config.file_bytes)),
+            read_caches: Arc::new(ReadCaches::new(config.file_bytes)),
             staged_round: RoundBuilder::new(config.max_round_bytes),
             staged_frame_ranges: Vec::new(),
             staged_log_ends: HashMap::new(),
@@ -328,7 +331,7 @@ impl Volume {
 
     /// Returns a reader that can be used from any thread.
     pub fn reader(&self) -> VolumeReader {
-        VolumeReader::new(Arc::clone(&self.files), Arc::clone(&self.span_cache), self.identity.secret)
+        VolumeReader::new(Arc::clone(&self.files), Arc::clone(&self.read_caches), self.identity.secret)
     }
 
     /// Returns a handle to the replay points that the volume produces as it grows. A replay point is a position from

@@ -20,7 +20,6 @@ use meridian_mirror::PeerServer;
 use meridian_region::RegionServer;
 use meridian_transport::connections::accept_with_retry;
 use meridian_wire::MAX_HTTP_FRAME_BYTES;
-use meridian_wire::v1::peer_service_server::PeerServiceServer;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -32,9 +31,6 @@ use crate::connection_limit::limit_connections;
 use crate::fd_limit;
 use crate::peer_stream::PeerStream;
 
-/// Size limit of a message between nodes. It must fit a link message that has either a chunk of frames or one frame of
-/// the maximum batch size.
-const MAX_PEER_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
 /// The number of HTTP/2 streams that a peer connection may use for calls other than subscriptions.
 const BASE_PEER_STREAMS: usize = 1024;
 
@@ -79,11 +75,7 @@ pub(super) fn serve(
             .add_service(
                 OverviewServer::new(services.admin.clone(), node.peer_validator.clone()).into_service(),
             )
-            .add_service(
-                PeerServiceServer::new(link_server)
-                    .max_decoding_message_size(MAX_PEER_MESSAGE_BYTES)
-                    .max_encoding_message_size(MAX_PEER_MESSAGE_BYTES),
-            )
+            .add_service(link_server.into_service())
             .serve_with_incoming_shutdown(incoming, close_token.cancelled_owned()),
     )
 }

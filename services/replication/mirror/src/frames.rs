@@ -15,8 +15,8 @@ pub enum FramesError {
     Count { received: usize, announced: u32 },
 }
 
-/// Encodes frames back to back in one buffer, to be sent over a link.
-pub fn join_frames(frames: &[Frame]) -> Bytes {
+/// Encodes frames back to back in one buffer.
+pub(crate) fn join_frames(frames: &[Frame]) -> Bytes {
     let mut out = BytesMut::with_capacity(frames.iter().map(Frame::encoded_len).sum());
     for frame in frames {
         out.put_slice(&frame.header.encode());
@@ -25,7 +25,7 @@ pub fn join_frames(frames: &[Frame]) -> Bytes {
     out.freeze()
 }
 
-/// Splits the output of [`join_frames`] into frames, checking every CRC. The payloads are slices of `bytes`.
+/// Splits concatenated frames, checking every CRC. The payloads are slices of `bytes`.
 ///
 /// # Errors
 /// [`FramesError`] if a frame is invalid or the number of frames is wrong.

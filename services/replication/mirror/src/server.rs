@@ -6,9 +6,10 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures::Stream;
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, future, stream};
 use meridian_shard::{Reader, ReplicaProgress, ShardHandle, ShardHost, ShardTotals};
-use meridian_storage::ChainHash;
+use meridian_storage::{ChainHash, Frame};
 use meridian_types::{LeaderEpoch, NodeId, Priority, RegionName, Seq, ShardId, ShardNo};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
@@ -17,12 +18,16 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 use v1::link_request::Request as In;
 use v1::link_response::Response as Out;
+use v1::peer_service_server::PeerServiceServer;
 
 use crate::compression::Compressor;
+use crate::encoder::{EncodedMessages, FieldPath, MessageEncoder, SendEncoded, WRITE_BATCH_BYTES};
+use crate::frames::join_frames;
 use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
 use crate::history::HistoryLimit;
 use crate::protocol::{RejectReason, SourceMark};
-use crate::{DurableMark, DurableMarks, Feed, FeedEffect, FeedInput, join_frames};
+use crate::session::MAX_MESSAGE_BYTES;
+use crate::{DurableMark, DurableMarks, Feed, FeedEffect, FeedInput};
 
 /// Interval at which the shard positions that have changed are sent to the mirror. At every tenth interval, the
 /// unchanged positions are sent too.
@@ -84,6 +89,11 @@ impl PeerServer {
         Self { identity, shard_host, peer_validator, durable_marks, region_peers }
     }
 
+    /// Returns the tonic service, with a message size limit that fits a batch.
+    pub fn into_service(self) -> SendEncoded<PeerServiceServer<Self>> {
+        SendEncoded(PeerServiceServer::new(self).max_decoding_message_size(MAX_MESSAGE_BYTES))
+    }
+
     fn validate_peer(&self, hello: &v1::Hello, extensions: &Extensions) -> Result<PeerHello, ApiError> {
         let peer = PeerHello::from_inbound(hello, extensions)?;
         peer.check_compatible(&self.identity)?;
@@ -116,7 +126,7 @@ impl v1::peer_service_server::PeerService for PeerServer {
         })?;
         tracing::info!(node = %peer.identity.node, region = %peer.identity.region, "a mirror connected");
 
-        let (responses, stream) = mpsc::channel(2);
+        let (responses, writes) = mpsc::channel(2);
         let (inbox_sender, inbox) = mpsc::channel(INBOX_CAPACITY);
         let session = FeedSession {
             reader: shard_host.reader(),
@@ -127,13 +137,19 @@ impl v1::peer_service_server::PeerService for PeerServer {
             peer_region: peer.identity.region,
             shard_watch_tasks: HashMap::new(),
             inbox_sender,
-            pending_responses: VecDeque::from([Out::Hello(self.identity.to_hello())]),
+            pending_responses: vec![(Out::Hello(self.identity.to_hello()), Vec::new())],
+            write_room_bytes: WRITE_BATCH_BYTES,
             cached_reads: VecDeque::new(),
             in_flight_read_counter: Arc::new(()),
             compression: false,
         };
-        tokio::spawn(session.run(requests, inbox, responses));
-        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+        let outcome = stream::once(tokio::spawn(session.run(requests, inbox, responses)));
+        // tonic encodes only the error that ends the session, if there is one.
+        let errors = outcome.filter_map(|error| future::ready(error.ok().flatten()));
+        let errors: Self::LinkStream = Box::pin(errors.map(|error| Err(Status::from(error))));
+        let mut response = Response::new(errors);
+        response.extensions_mut().insert(EncodedMessages::new(ReceiverStream::new(writes)));
+        Ok(response)
     }
 
     async fn greet(&self, request: Request<v1::Hello>) -> Result<Response<v1::Hello>, Status> {
@@ -151,11 +167,12 @@ struct FeedSession {
     feed: Feed,
     shard_watch_tasks: HashMap<ShardId, AbortHandle>,
     inbox_sender: mpsc::Sender<FeedInput>,
-    /// Responses waiting to be sent. The queue stays small, because inputs that could produce more frames are processed
-    /// only when it is empty.
-    pending_responses: VecDeque<Out>,
-    /// Results of reads served from memory. Each result is processed only when `pending_responses` is empty; otherwise
-    /// a whole credit's worth of frames would be queued for sending at once.
+    /// The responses of the next write, each with the frames that it carries.
+    pending_responses: Vec<(Out, Vec<Frame>)>,
+    /// How many more bytes of frames the next write may take.
+    write_room_bytes: usize,
+    /// Results of reads served from memory. Each result is processed only while [`FeedSession::has_room`]; otherwise a
+    /// whole credit's worth of frames would be queued for sending at once.
     cached_reads: VecDeque<FeedInput>,
     /// Each read in flight holds a clone of this `Arc`, so the reference count shows how many reads are in flight.
     in_flight_read_counter: Arc<()>,
@@ -164,73 +181,87 @@ struct FeedSession {
 }
 
 impl FeedSession {
+    /// Serves the mirror until the connection ends. Returns the error to send it, if its request was invalid.
     async fn run(
         mut self,
         mut requests: Streaming<v1::LinkRequest>,
         mut inbox: mpsc::Receiver<FeedInput>,
-        responses: mpsc::Sender<Result<v1::LinkResponse, Status>>,
-    ) {
+        responses: mpsc::Sender<Vec<Bytes>>,
+    ) -> Option<ApiError> {
         let mut mark_timer = tokio::time::interval(POSITION_REPORT_INTERVAL);
         mark_timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut tick_count = 0u64;
         let mut compressor = Compressor::default();
-        loop {
+        let request_error = loop {
             // Handle the inbox first, so that a long run of cached frames cannot delay its inputs indefinitely.
             for _ in 0..INBOX_CAPACITY {
-                let Some(input) = self.pending_responses.is_empty().then(|| inbox.try_recv().ok()).flatten()
-                else {
-                    break;
-                };
-                self.step(input);
+                let Some(input) = self.has_room().then(|| inbox.try_recv().ok()).flatten() else { break };
+                self.handle_inbox(input);
             }
-            while self.pending_responses.is_empty()
+            while self.has_room()
                 && let Some(input) = self.cached_reads.pop_front()
             {
                 self.step(input);
             }
-            let is_idle = self.pending_responses.is_empty();
+            let (has_responses, has_room) = (!self.pending_responses.is_empty(), self.has_room());
             let accepts_requests = self.pending_responses.len() < MAX_PENDING_RESPONSES
                 && self.reads_in_flight() < MAX_CONCURRENT_READS;
             tokio::select! {
-                permit = responses.reserve(), if !is_idle => {
-                    let Ok(permit) = permit else { break };
-                    let response = match self.pending_responses.pop_front() {
-                        Some(Out::Frames(message)) if self.compression => match compress(&mut compressor, message).await {
-                            Ok(message) => Some(Out::Frames(message)),
-                            Err(error) => {
-                                tracing::error!(region = %self.peer_region, %error, "failed to compress frames for a mirror; closing its connection");
-                                break;
-                            }
-                        },
-                        response => response,
-                    };
-                    permit.send(Ok(v1::LinkResponse { response }));
+                permit = responses.reserve(), if has_responses => {
+                    let Ok(permit) = permit else { break None };
+                    self.write_room_bytes = WRITE_BATCH_BYTES;
+                    let pending_responses = std::mem::take(&mut self.pending_responses);
+                    match encode(pending_responses, self.compression.then_some(&mut compressor)).await {
+                        Ok(chunks) => permit.send(chunks),
+                        Err(error) => {
+                            tracing::error!(region = %self.peer_region, %error, "failed to compress frames for a mirror; closing its connection");
+                            break None;
+                        }
+                    }
                 }
                 message = requests.message(), if accepts_requests => match message {
                     Ok(Some(v1::LinkRequest { request: Some(request) })) => {
                         if let Err(error) = self.handle_request(request) {
-                            let _ = responses.send(Err(error.into())).await;
-                            break;
+                            break Some(error);
                         }
                     }
                     Ok(Some(_)) => {}
-                    Ok(None) => break,
+                    Ok(None) => break None,
                     Err(status) => {
                         tracing::info!(region = %self.peer_region, %status, "a mirror disconnected");
-                        break;
+                        break None;
                     }
                 },
-                Some(input) = inbox.recv(), if is_idle => self.step(input),
+                Some(input) = inbox.recv(), if has_room => self.handle_inbox(input),
                 _ = mark_timer.tick(), if accepts_requests => {
                     tick_count += 1;
                     self.reject_moved_shard_fetches();
                     self.step(FeedInput::SendMarks { include_unchanged: tick_count.is_multiple_of(10) });
                 }
             }
-        }
+        };
         for watcher in self.shard_watch_tasks.into_values() {
             watcher.abort();
         }
+        request_error
+    }
+
+    /// Whether the next write may take more frames. Small messages of different shards then share a system call.
+    fn has_room(&self) -> bool {
+        self.write_room_bytes > 0 && self.pending_responses.len() < MAX_PENDING_RESPONSES / 2
+    }
+
+    fn handle_inbox(&mut self, input: FeedInput) {
+        let is_disk_read = matches!(input, FeedInput::Read { .. });
+        self.step(input);
+        if is_disk_read && !self.pending_responses.is_empty() {
+            // Queue nothing more, because even a few frames keep the whole buffer of their disk read in memory.
+            self.write_room_bytes = 0;
+        }
+    }
+
+    fn respond(&mut self, response: Out) {
+        self.pending_responses.push((response, Vec::new()));
     }
 
     fn handle_request(&mut self, request: In) -> Result<(), ApiError> {
@@ -304,7 +335,7 @@ impl FeedSession {
                 };
                 self.feed.set_priorities(high.chain(low).filter_map(parse).collect());
             }
-            In::Ping(ping) => self.pending_responses.push_back(Out::Pong(ping)),
+            In::Ping(ping) => self.respond(Out::Pong(ping)),
         }
         Ok(())
     }
@@ -427,18 +458,14 @@ impl FeedSession {
             }
             FeedEffect::Push { shard, frames } => {
                 let first_seq = frames.first().map_or(0, |frame| frame.header.seq.0);
-                self.pending_responses.push_back(Out::Frames(v1::Frames {
-                    shard: Some(shard.into()),
-                    first_seq,
-                    count: frames.len() as u32,
-                    frames: join_frames(&frames),
-                    uncompressed_bytes: 0,
-                }));
+                let (shard, count) = (Some(shard.into()), frames.len() as u32);
+                let message = v1::Frames { shard, first_seq, count, ..v1::Frames::default() };
+                let frame_bytes = frames.iter().map(Frame::encoded_len).sum();
+                self.write_room_bytes = self.write_room_bytes.saturating_sub(frame_bytes);
+                self.pending_responses.push((Out::Frames(message), frames));
             }
-            FeedEffect::Withdrawn(bytes) => {
-                self.pending_responses.push_back(Out::Withdrawn(v1::LinkCredit { bytes }));
-            }
-            FeedEffect::Mark(shard, mark) => self.pending_responses.push_back(Out::Mark(v1::ShardMark {
+            FeedEffect::Withdrawn(bytes) => self.respond(Out::Withdrawn(v1::LinkCredit { bytes })),
+            FeedEffect::Mark(shard, mark) => self.respond(Out::Mark(v1::ShardMark {
                 shard: Some(shard.into()),
                 committed_seq: mark.seq.0,
                 events: mark.totals.events,
@@ -457,7 +484,7 @@ impl FeedSession {
                     RejectReason::UnknownShard => v1::shard_refused::Reason::UnknownShard,
                     RejectReason::Damaged => v1::shard_refused::Reason::Damaged,
                 };
-                self.pending_responses.push_back(Out::Refused(v1::ShardRefused {
+                self.respond(Out::Refused(v1::ShardRefused {
                     shard: Some(shard.into()),
                     reason: reason.into(),
                     last_seq: last_seq.0,
@@ -487,6 +514,26 @@ impl FeedSession {
     fn reads_in_flight(&self) -> usize {
         Arc::strong_count(&self.in_flight_read_counter) - 1
     }
+}
+
+async fn encode(
+    responses: Vec<(Out, Vec<Frame>)>,
+    mut compressor: Option<&mut Compressor>,
+) -> std::io::Result<Vec<Bytes>> {
+    let mut encoder = MessageEncoder::default();
+    let wrap = |response| v1::LinkResponse { response: Some(response) };
+    for (response, frames) in responses {
+        match (response, compressor.as_deref_mut()) {
+            (Out::Frames(mut message), Some(compressor)) => {
+                message.frames = join_frames(&frames);
+                let mut message = compress(compressor, message).await?;
+                let compressed = std::mem::take(&mut message.frames);
+                encoder.push_bytes(&wrap(Out::Frames(message)), FieldPath::LINK_FRAMES, &compressed);
+            }
+            (response, _) => encoder.push_frames(&wrap(response), FieldPath::LINK_FRAMES, &frames),
+        }
+    }
+    Ok(encoder.finish())
 }
 
 async fn compress(compressor: &mut Compressor, mut message: v1::Frames) -> std::io::Result<v1::Frames> {

@@ -6,7 +6,7 @@ use meridian_metadata::driver::{
     ElectionResult as DriverElection, FenceOutcome, FenceResponse, Heartbeat, LeaderReport,
 };
 use meridian_metadata::placement::ElectedLeader;
-use meridian_mirror::{Demand, join_frames, split_frames};
+use meridian_mirror::{Demand, split_frames};
 use meridian_shard::{Ack, Election, KeyPartitioning, LogPoint, Message, PublishRejection, ReplicaSet};
 use meridian_storage::ChainHash;
 use meridian_types::{
@@ -46,6 +46,8 @@ fn log_point_from_wire(probe: &v1::ReplicaProbe) -> Result<LogPoint, DecodeError
     Ok(LogPoint { seq: Seq(probe.seq), epoch: LogEpoch(probe.log_epoch), chain_hash: ChainHash(chain_hash) })
 }
 
+/// Converts a replica's message. The result lacks the frames of [`Message::Frames`], which are passed to the bulk
+/// stream separately so that they are not copied.
 pub(crate) fn replica_message_to_wire(shard: ShardId, message: &Message) -> v1::Word {
     use replica_word::Word;
     let (epoch, payload) = match message {
@@ -69,7 +71,7 @@ pub(crate) fn replica_message_to_wire(shard: ShardId, message: &Message) -> v1::
         }
         Message::Frames { epoch, frames, committed } => {
             let frame_count = u32::try_from(frames.len()).unwrap_or(u32::MAX);
-            let frames = join_frames(frames);
+            let frames = bytes::Bytes::new();
             (epoch, Word::Frames(v1::ReplicaFrames { count: frame_count, frames, committed: committed.0 }))
         }
         Message::Committed { epoch, seq } => (epoch, Word::Committed(seq.0)),

@@ -98,8 +98,10 @@ impl FollowerFeed {
                 Some(message) => {
                     sent_committed_seq = committed;
                     let wire_message = replica_message_to_wire(self.shard.id, &message);
+                    let frames =
+                        if let Message::Frames { frames, .. } = message { frames } else { Vec::new() };
                     connection_generation =
-                        self.connection.send_bulk(wire_message, connection_generation).await;
+                        self.connection.send_bulk(wire_message, frames, connection_generation).await;
                     if connection_generation.is_none() {
                         return;
                     }

@@ -5,16 +5,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{StreamExt as _, stream};
-use meridian_mirror::{Dialer, NodeIdentity, PeerHello, PeerValidator};
+use meridian_mirror::{
+    Dialer, EncodedMessages, FieldPath, MessageEncoder, NodeIdentity, PeerHello, PeerValidator, SendEncoded,
+};
+use meridian_storage::Frame;
 use meridian_types::NodeId;
-use meridian_wire::v1;
 use meridian_wire::v1::region_service_client::RegionServiceClient;
+use meridian_wire::{encode_grpc_frame, v1};
 use rand::RngExt as _;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::{Request, Status, Streaming};
 
 /// Capacity of the control queue, in messages. The bulk queue is much shorter, because a bulk message can be as large
 /// as a batch.
@@ -37,11 +40,14 @@ pub(crate) enum PeerEvent {
     Broken,
 }
 
+/// A queued message, and the frames that it carries.
+type Outgoing = (v1::Word, Vec<Frame>);
+
 /// The send queue of one established connection.
 #[derive(Clone)]
 struct SendQueue {
     connection_generation: u64,
-    sender: mpsc::Sender<v1::Word>,
+    sender: mpsc::Sender<Outgoing>,
 }
 
 /// A stream of control messages or bulk data to another node of the region. It reconnects automatically.
@@ -84,7 +90,7 @@ impl PeerConnection {
         let session = self.control_stream.send_queue_rx.borrow().clone();
         if let Some(session) = session {
             // Drop the message if the queue is full: the node is not reading, so keep-alive will close its connection.
-            let _ = session.sender.try_send(v1::Word { word: Some(message) });
+            let _ = session.sender.try_send((v1::Word { word: Some(message) }, Vec::new()));
         }
     }
 
@@ -94,7 +100,12 @@ impl PeerConnection {
     ///
     /// If `required_generation` is set, the message is sent only on the connection with that generation, which
     /// guarantees that no earlier message was lost. Otherwise the call waits for a connection.
-    pub async fn send_bulk(&self, message: v1::Word, required_generation: Option<u64>) -> Option<u64> {
+    pub async fn send_bulk(
+        &self,
+        message: v1::Word,
+        frames: Vec<Frame>,
+        required_generation: Option<u64>,
+    ) -> Option<u64> {
         let mut session_rx = self.bulk_stream.send_queue_rx.clone();
         let current_session = match required_generation {
             None => session_rx.wait_for(Option::is_some).await.ok()?.clone()?,
@@ -103,7 +114,7 @@ impl PeerConnection {
                 .clone()
                 .filter(|current_session| current_session.connection_generation == generation)?,
         };
-        current_session.sender.send(message).await.ok()?;
+        current_session.sender.send((message, frames)).await.ok()?;
         Some(current_session.connection_generation)
     }
 
@@ -207,7 +218,7 @@ fn describe_disconnect(end_result: Result<Option<v1::Hello>, Status>) -> String 
 async fn open(
     connector: &Connector,
     node: NodeId,
-    receiver: mpsc::Receiver<v1::Word>,
+    receiver: mpsc::Receiver<Outgoing>,
     drained_rx: Option<oneshot::Receiver<()>>,
 ) -> Result<Streaming<v1::Hello>, String> {
     let result =
@@ -215,16 +226,37 @@ async fn open(
     result.unwrap_or_else(|_| Err("timed out".to_owned()))
 }
 
+/// Waits for a message, and encodes it together with the messages that are ready behind it.
+async fn next_write(
+    mut receiver: mpsc::Receiver<Outgoing>,
+) -> Option<(Vec<Bytes>, mpsc::Receiver<Outgoing>)> {
+    let mut encoder = MessageEncoder::default();
+    encode(receiver.recv().await?, &mut encoder);
+    while !encoder.is_full()
+        && let Ok(message) = receiver.try_recv()
+    {
+        encode(message, &mut encoder);
+    }
+    Some((encoder.finish(), receiver))
+}
+
+fn encode((mut message, frames): Outgoing, encoder: &mut MessageEncoder) {
+    if let Some(v1::word::Word::Publish(publish)) = &mut message.word {
+        let batch = std::mem::take(&mut publish.batch);
+        encoder.push_bytes(&message, FieldPath::FORWARDED_BATCH, &batch);
+    } else {
+        encoder.push_frames(&message, FieldPath::REPLICA_FRAMES, &frames);
+    }
+}
+
 async fn handshake(
     connector: &Connector,
     node: NodeId,
-    receiver: mpsc::Receiver<v1::Word>,
+    receiver: mpsc::Receiver<Outgoing>,
     drained_rx: Option<oneshot::Receiver<()>>,
 ) -> Result<Streaming<v1::Hello>, String> {
     let channel = connector.dialer.dial(node).await?;
-    let mut client = RegionServiceClient::new(channel)
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES);
+    let mut client = RegionServiceClient::new(SendEncoded(channel));
     let hello = v1::Word { word: Some(v1::word::Word::Hello(connector.identity.to_hello())) };
     let drain_future = async move {
         if let Some(drained_rx) = drained_rx
@@ -236,10 +268,12 @@ async fn handshake(
         }
         None
     };
-    let opening_messages =
-        stream::iter([hello]).chain(stream::once(drain_future).filter_map(std::future::ready));
-    let outbound_messages = opening_messages.chain(ReceiverStream::new(receiver));
-    let response = client.speak(outbound_messages).await.map_err(|status| status.message().to_owned())?;
+    let opening_writes = stream::iter([vec![encode_grpc_frame(&hello)]])
+        .chain(stream::once(drain_future).filter_map(std::future::ready));
+    let writes = opening_writes.chain(stream::unfold(receiver, next_write));
+    let mut request = Request::new(stream::empty::<v1::Word>());
+    request.extensions_mut().insert(EncodedMessages::new(writes));
+    let response = client.speak(request).await.map_err(|status| status.message().to_owned())?;
     let mut responses = response.into_inner();
     let hello = responses.message().await.map_err(|status| status.message().to_owned())?;
     let peer_hello =

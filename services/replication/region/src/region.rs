@@ -309,7 +309,7 @@ impl Region {
         // may have been replaced.
         let send_result = tokio::time::timeout(
             MAX_MISSED_HEARTBEATS * self.0.config.heartbeat_interval,
-            connection.send_bulk(payload, None),
+            connection.send_bulk(payload, Vec::new(), None),
         )
         .await;
         if !matches!(send_result, Ok(Some(_))) {

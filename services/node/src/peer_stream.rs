@@ -6,12 +6,16 @@ use std::task::{Context, Poll};
 
 use meridian_wire::ConnectedNode;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::task::coop;
 use tonic::transport::server::Connected;
 
 use crate::connection_limit::{AcceptedStream, ConnectionInUseGuard};
 
 /// Length of HTTP/2's connection preface. The server sends no keepalive pings before it has read this much.
 const HTTP2_PREFACE_BYTES: usize = 24;
+/// Written bytes that cost one of the 128 units of a task's cooperative budget, so that a connection yields after every
+/// 256 KiB.
+const BYTES_PER_BUDGET_UNIT: usize = 2048;
 
 /// An inbound connection, identified by the peer's certificate if it has one.
 pub(crate) struct PeerStream {
@@ -27,6 +31,16 @@ impl PeerStream {
     pub fn new(stream: AcceptedStream) -> Self {
         Self { stream, received_bytes: 0, in_use_guard: None }
     }
+}
+
+/// Charges a write of `len` bytes to the task's cooperative budget, and returns `len`. tokio charges one unit whatever
+/// the size, so a mirror's catch-up could otherwise keep a worker thread from clients' requests for milliseconds.
+fn charge_budget(context: &mut Context<'_>, len: usize) -> usize {
+    for _ in 0..len / BYTES_PER_BUDGET_UNIT {
+        let Poll::Ready(unit) = coop::poll_proceed(context) else { break };
+        unit.made_progress();
+    }
+    len
 }
 
 impl Connected for PeerStream {
@@ -62,7 +76,7 @@ impl AsyncWrite for PeerStream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
+        Pin::new(&mut self.stream).poll_write(context, bytes).map_ok(|len| charge_budget(context, len))
     }
 
     fn poll_write_vectored(
@@ -70,7 +84,9 @@ impl AsyncWrite for PeerStream {
         context: &mut Context<'_>,
         slices: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(context, slices)
+        Pin::new(&mut self.stream)
+            .poll_write_vectored(context, slices)
+            .map_ok(|len| charge_budget(context, len))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -83,5 +99,21 @@ impl AsyncWrite for PeerStream {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Waker;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_large_writes_exhaust_the_budget() {
+        let mut context = Context::from_waker(Waker::noop());
+        charge_budget(&mut context, 16 * 1024);
+        assert!(coop::has_budget_remaining());
+        charge_budget(&mut context, 256 * 1024);
+        assert!(!coop::has_budget_remaining());
     }
 }

@@ -39,6 +39,8 @@ const MIN_RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_RECONNECT_BACKOFF: Duration = Duration::from_secs(3);
 /// Frame payloads smaller than this are copied out of the receive buffer.
 const PAYLOAD_COPY_THRESHOLD_BYTES: usize = 64 * 1024;
+/// The task yields after a message of this size, so that a catch-up does not keep a worker thread from other tasks.
+const YIELD_THRESHOLD_BYTES: usize = 256 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The connect timeout of any connection other than the link's main connection. It is shorter than [`CONNECT_TIMEOUT`],
 /// because the shards that wait for the connection could be fetched from another node instead.
@@ -145,7 +147,7 @@ impl LinkTask {
         let mut extra_dials: FuturesUnordered<ExtraConnectionDial> = FuturesUnordered::new();
         loop {
             let mut effects = Vec::new();
-            let mut disconnect_reason = None;
+            let (mut disconnect_reason, mut should_yield) = (None, false);
             let clock = self.context.clock.clone();
             tokio::select! {
                 Some(update) = mirror_updates.recv() => self.on_mirror_update(update, clock.now(), &mut effects),
@@ -227,6 +229,7 @@ impl LinkTask {
                 Some((id, message)) = self.responses.next(), if !self.responses.is_empty() => {
                     let reason = match message {
                         Ok(Some(v1::LinkResponse { response: Some(response) })) => {
+                            should_yield = matches!(&response, In::Frames(message) if message.frames.len() >= YIELD_THRESHOLD_BYTES);
                             self.handle_response(id, response, clock.now(), &mut effects).err()
                         }
                         Ok(Some(_)) => None,
@@ -263,6 +266,9 @@ impl LinkTask {
                 // `execute` returns a reason to close the main connection. Ignore the reason, because that connection
                 // is already closed.
                 let _ = self.execute(effects, &mut extra_dials).await;
+            }
+            if should_yield {
+                tokio::task::yield_now().await;
             }
         }
     }

@@ -2,13 +2,15 @@
 //! the source's publish latency.
 //!
 //! Each case has its own cluster, in which one node copies the backlog from one source, while that source acknowledges
-//! a paced load.
+//! a paced load. In a real cluster, the destination has its own machine. Here it gets only idle CPU time, and the cases
+//! run twice: with its data on the source's disk, and in memory.
 
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use meridian_sdk::{Event, PublisherOptions};
-use rustix::process::{Pid, setpriority_process};
+use tokio::process::Command;
 use tokio::time::{interval, sleep};
 
 use super::{DESTINATION, meridian, wait_until_stored};
@@ -30,8 +32,37 @@ const REPETITIONS: u64 = 3;
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(1);
 /// How long the latency is measured once the new region has caught up.
 const QUIET_PERIOD: Duration = Duration::from_secs(4);
-/// Nice value of the destination's node. In a real cluster, that node does not take CPU time from the source.
-const DESTINATION_NICE: i32 = 10;
+const MEMORY_FILE_SYSTEM: &str = "/dev/shm";
+/// Free space that the destination needs for the backlog and its spare files.
+const MIN_FREE_MEMORY_BYTES: u64 = 4 << 30;
+
+/// Where the destination stores its data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DestinationStorage {
+    SharedDisk,
+    Memory,
+}
+
+/// A directory in memory, which is removed on drop.
+struct MemoryDir(PathBuf);
+
+impl MemoryDir {
+    /// Creates the directory, and a symbolic link to it in place of the destination node's directory.
+    fn link_into(cluster_dir: &Path) -> std::io::Result<Self> {
+        let path = Path::new(MEMORY_FILE_SYSTEM).join(format!("meridian-bench-{}", std::process::id()));
+        std::fs::create_dir(&path)?;
+        let dir = Self(path);
+        std::fs::create_dir_all(cluster_dir)?;
+        std::os::unix::fs::symlink(&dir.0, cluster_dir.join(format!("node-{}", DESTINATION + 1)))?;
+        Ok(dir)
+    }
+}
+
+impl Drop for MemoryDir {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.0);
+    }
+}
 
 /// Rates are in events per second, and latencies in microseconds.
 struct Trial {
@@ -43,30 +74,49 @@ struct Trial {
 }
 
 pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
+    let mut figures = measure_with(bench, scale, DestinationStorage::SharedDisk).await?;
+    let free_bytes =
+        rustix::fs::statvfs(MEMORY_FILE_SYSTEM).map_or(0, |stats| stats.f_bavail * stats.f_frsize);
+    if free_bytes >= MIN_FREE_MEMORY_BYTES {
+        figures.extend(measure_with(bench, scale, DestinationStorage::Memory).await?);
+    } else {
+        eprintln!("  skipped with the destination in memory: {MEMORY_FILE_SYSTEM} has too little free space");
+    }
+    Ok(figures)
+}
+
+async fn measure_with(
+    bench: &BenchRunner<'_>,
+    scale: WorkloadScale,
+    storage: DestinationStorage,
+) -> Result<Vec<Figure>, BenchError> {
+    let label = |text: &str| match storage {
+        DestinationStorage::SharedDisk => format!("one disk: {text}"),
+        DestinationStorage::Memory => format!("destination in memory: {text}"),
+    };
     let mut trials = Vec::new();
     for _ in 0..scale.scale_count(REPETITIONS) {
-        trials.push(Box::pin(run_trial(bench, scale.scale_count(BACKLOG_EVENTS))).await?);
+        trials.push(Box::pin(run_trial(bench, scale.scale_count(BACKLOG_EVENTS), storage)).await?);
     }
     let median_of = |value: fn(&Trial) -> f64| median(trials.iter().map(value).collect()).unwrap_or(f64::NAN);
     let median_ms = |value: fn(&Trial) -> f64| format!("{} ms", format_ms(median_of(value) as u64));
     Ok(vec![
         Figure {
-            label: "events/s that a joining region copies; a region that was down".to_owned(),
+            label: label("events/s that a joining region copies; a region that was down"),
             measured_text: format_count(median_of(|trial| trial.join_rate) as u64),
             baseline_text: format_count(median_of(|trial| trial.backlog_rate) as u64),
             checked_value: median_of(|trial| trial.join_rate / trial.backlog_rate),
             target_bound: Some(TargetBound::AtLeast(0.8)),
         },
         Figure {
-            label: "ack p99 at the source during the join; after the join".to_owned(),
+            label: label("ack p99 at the source during the join; after the join"),
             measured_text: median_ms(|trial| trial.join_p99),
             baseline_text: median_ms(|trial| trial.quiet_p99),
             checked_value: median_of(|trial| trial.join_p99 / trial.quiet_p99),
             target_bound: Some(TargetBound::AtMost(1.5)),
         },
         Figure {
-            label: "ack p99 at the source during the join; while a region that was down catches up"
-                .to_owned(),
+            label: label("ack p99 at the source during the join; while a region that was down catches up"),
             measured_text: median_ms(|trial| trial.join_p99),
             baseline_text: median_ms(|trial| trial.backlog_p99),
             checked_value: median_of(|trial| trial.join_p99 / trial.backlog_p99),
@@ -75,16 +125,21 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     ])
 }
 
-async fn run_trial(bench: &BenchRunner<'_>, events: u64) -> Result<Trial, BenchError> {
-    let cluster = start_cluster(bench, Topology::TwoRegions).await?;
+async fn run_trial(
+    bench: &BenchRunner<'_>,
+    events: u64,
+    storage: DestinationStorage,
+) -> Result<Trial, BenchError> {
+    let (memory_dir, cluster) = start_cluster(bench, Topology::TwoRegions, storage).await?;
     cluster.pause_mirroring()?;
     bench.fill_stream(&cluster, BACKLOG_STREAM, events).await?;
     meridian(&cluster).resume_second_region()?;
     let (backlog_rate, backlog_p99) = measure_catch_up(meridian(&cluster), events).await?;
     cluster.verify_convergence(BACKLOG_STREAM, events).await?;
     cluster.shutdown().await?;
+    drop(memory_dir);
 
-    let mut cluster = start_cluster(bench, Topology::SingleNode).await?;
+    let (_memory_dir, mut cluster) = start_cluster(bench, Topology::SingleNode, storage).await?;
     bench.fill_stream(&cluster, BACKLOG_STREAM, events).await?;
     cluster.as_meridian()?.add_region(bench.binaries.meridian_path(), &Site::loopback_sites("eu")).await?;
     let (join_rate, join_p99) = measure_catch_up(meridian(&cluster), events).await?;
@@ -94,31 +149,38 @@ async fn run_trial(bench: &BenchRunner<'_>, events: u64) -> Result<Trial, BenchE
     Ok(Trial { backlog_rate, join_rate, quiet_p99, backlog_p99, join_p99 })
 }
 
-async fn start_cluster(bench: &BenchRunner<'_>, topology: Topology) -> Result<Cluster, BenchError> {
+async fn start_cluster(
+    bench: &BenchRunner<'_>,
+    topology: Topology,
+    storage: DestinationStorage,
+) -> Result<(Option<MemoryDir>, Cluster), BenchError> {
+    let memory_dir = (storage == DestinationStorage::Memory).then(|| MemoryDir::link_into(bench.dir));
+    let memory_dir = memory_dir.transpose().map_err(wrap_io_error("create a node's directory in memory"))?;
     let (system, dir) = (SystemUnderTest::Meridian(SecurityMode::Off), bench.dir.to_path_buf());
     let cluster =
         Cluster::start(system, topology, &site::loopback_sites(topology), bench.binaries, dir).await?;
     cluster.create_stream(BACKLOG_STREAM).await?;
     cluster.create_stream(PACED_STREAM).await?;
-    Ok(cluster)
+    Ok((memory_dir, cluster))
 }
 
-/// Lowers the CPU priority of a process. Linux has one priority per thread, which new threads inherit.
-fn lower_priority(pid: u32) -> Result<(), BenchError> {
-    let threads =
-        std::fs::read_dir(format!("/proc/{pid}/task")).map_err(wrap_io_error("list a node's threads"))?;
-    for thread in threads.flatten() {
-        if let Some(id) = thread.file_name().to_str().and_then(|id| Pid::from_raw(id.parse().ok()?)) {
-            // This fails only if the thread has just ended.
-            let _ = setpriority_process(Some(id), DESTINATION_NICE);
+/// Lets a process run only on cores that no other process wants. A nice value is not enough, because the process would
+/// still keep its core until the scheduler's next tick.
+async fn make_idle_priority(pid: u32) -> Result<(), BenchError> {
+    let mut command = Command::new("chrt");
+    command.args(["--all-tasks", "--idle", "--pid", "0", &pid.to_string()]);
+    // The command fails if one of the threads has just ended.
+    for _ in 0..3 {
+        if command.status().await.map_err(wrap_io_error("run chrt"))?.success() {
+            return Ok(());
         }
     }
-    Ok(())
+    Err(BenchError::other(format!("chrt cannot change the scheduling policy of process {pid}")))
 }
 
 /// Returns the rate at which eu copies the backlog, from its first event on, and the source's ack p99 meanwhile.
 async fn measure_catch_up(cluster: &MeridianCluster, events: u64) -> Result<(f64, f64), BenchError> {
-    lower_priority(cluster.nodes()[DESTINATION].pid)?;
+    make_idle_priority(cluster.nodes()[DESTINATION].pid).await?;
     let start_count = wait_until_stored(cluster, DESTINATION, BACKLOG_STREAM, 1).await?;
     let started = Instant::now();
     if start_count > events / 2 {

@@ -66,19 +66,25 @@ pub(crate) enum DispatchError {
 macro_rules! handlers {
     ($($key:ident => $handler:path,)+) => {
         #[cfg(test)]
-        const HANDLED: &[ApiKey] = &[ApiKey::Produce, ApiKey::ShareAcknowledge, $(ApiKey::$key,)+];
+        const HANDLED: &[ApiKey] = &[ApiKey::Produce, ApiKey::Fetch, ApiKey::ShareAcknowledge, $(ApiKey::$key,)+];
 
-        /// Handles a request. Returns `None` if the client expects no response.
+        /// Handles a request and returns the response in chunks, or `None` if the client expects no response.
         ///
         /// # Errors
         /// The request cannot be decoded, or its response cannot be encoded.
         pub(crate) async fn answer<C: Caller>(
             session: &Session<C>,
             mut request: Request,
-        ) -> Result<Option<BytesMut>, DispatchError> {
+        ) -> Result<Option<Vec<Bytes>>, DispatchError> {
             let version = request.version;
             // Box each handler's future. Otherwise every request would allocate as much as the largest one needs.
-            match request.key {
+            let response = match request.key {
+                ApiKey::Fetch => {
+                    let decoded = request.decode()?;
+                    let response = Box::pin(fetch::fetch(session, version, decoded)).await;
+                    let chunks = response.encode(version, request.correlation_id);
+                    return chunks.map(Some).map_err(|error| request.to_encode_error(error));
+                }
                 ApiKey::Produce => {
                     let body = std::mem::take(&mut request.body);
                     let events =
@@ -98,13 +104,13 @@ macro_rules! handlers {
                     request.encode_response(&response).map(Some)
                 })+
                 _ => Err(request.decode_error(codec_error("this API is not supported"))),
-            }
+            };
+            Ok(response?.map(|bytes| vec![bytes.freeze()]))
         }
     };
 }
 
 handlers! {
-    Fetch => fetch::fetch,
     InitProducerId => produce::init_producer_id,
     AddPartitionsToTxn => transactions::add_partitions,
     AddOffsetsToTxn => transactions::add_offsets_to_txn,

@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kafka_protocol::ResponseError;
-use kafka_protocol::messages::fetch_response::PartitionData;
 use meridian_types::limits::NAME_BYTES;
 use uuid::Uuid;
+
+use crate::fetch_response::PartitionResponse;
 
 /// Maximum partitions in a fetch session. A client with more, or with an over-long topic name, fetches without a
 /// session.
@@ -78,7 +79,7 @@ enum FetchKind {
 }
 
 /// The partitions to include in a response.
-pub(crate) type PartitionResponses = Vec<(PartitionKey, PartitionData)>;
+pub(crate) type PartitionResponses = Vec<(PartitionKey, PartitionResponse)>;
 
 /// The fetch sessions of a connection. Only the newest is kept.
 #[derive(Debug, Default)]
@@ -154,7 +155,7 @@ impl FetchSessions {
     pub fn finish(
         &mut self,
         pending_fetch: PendingFetch,
-        responses: Vec<PartitionData>,
+        responses: Vec<PartitionResponse>,
         new_id: i32,
     ) -> Result<(i32, PartitionResponses), ResponseError> {
         let PendingFetch { kind, uses_topic_ids, fetches } = pending_fetch;
@@ -232,18 +233,18 @@ impl FetchSession {
 
     /// Records a partition's response. Returns whether it must be sent because it has data, an error or changed
     /// offsets.
-    fn record_response(&mut self, key: &PartitionKey, response: &PartitionData) -> bool {
+    fn record_response(&mut self, key: &PartitionKey, response: &PartitionResponse) -> bool {
+        let PartitionResponse { data, records } = response;
         let Some(cached_partition) = self.partitions.get_mut(key) else { return true };
-        let has_error = response.error_code != 0;
-        let has_batches = response.records.as_ref().is_some_and(|records| !records.is_empty());
+        let has_error = data.error_code != 0;
+        let has_batches = !records.batches.is_empty();
         if has_batches {
             // Move the partition to the back, so that a busy one cannot starve the others.
             cached_partition.serve_order = self.next_serve_order;
             self.next_serve_order += 1;
         }
         // Recovery from an error also counts as a change.
-        let current_offset_range =
-            (!has_error).then_some((response.log_start_offset, response.high_watermark));
+        let current_offset_range = (!has_error).then_some((data.log_start_offset, data.high_watermark));
         let previous_range = std::mem::replace(&mut cached_partition.reported_range, current_offset_range);
         has_error || has_batches || previous_range != current_offset_range
     }
@@ -252,8 +253,10 @@ impl FetchSession {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use kafka_protocol::messages::fetch_response::PartitionData;
 
     use super::*;
+    use crate::fetch_response::Records;
 
     fn partition_key(name: &str, partition: i32) -> PartitionKey {
         PartitionKey { topic: TopicRef::Name(name.into()), partition }
@@ -271,12 +274,10 @@ mod tests {
     }
 
     /// Builds response data with the given high watermark and record bytes.
-    fn partition_data(high_watermark: i64, events: &'static str) -> PartitionData {
-        let records = Some(Bytes::from_static(events.as_bytes()));
-        PartitionData::default()
-            .with_log_start_offset(0)
-            .with_high_watermark(high_watermark)
-            .with_records(records)
+    fn partition_data(high_watermark: i64, events: &'static str) -> PartitionResponse {
+        let batches = Vec::from_iter((!events.is_empty()).then_some(Bytes::from_static(events.as_bytes())));
+        let data = PartitionData::default().with_log_start_offset(0).with_high_watermark(high_watermark);
+        PartitionResponse { data, records: Records { batches, leader_epoch: 0 } }
     }
 
     fn partitions<T>(keys: &[(PartitionKey, T)]) -> Vec<i32> {
@@ -333,7 +334,11 @@ mod tests {
             let pending_fetch = sessions.start_fetch(session_request(7, epoch, &[])).unwrap();
             sessions.finish(pending_fetch, vec![response], 0).unwrap().1.len()
         };
-        let error_data = || partition_data(-1, "").with_error_code(6);
+        let error_data = || {
+            let mut response = partition_data(-1, "");
+            response.data.error_code = 6;
+            response
+        };
         assert_eq!(
             [count_response_partitions(1, error_data()), count_response_partitions(2, error_data())],
             [1, 1]

@@ -8,6 +8,7 @@ mod coordinator;
 mod dispatch;
 mod error_codes;
 mod fetch;
+mod fetch_response;
 mod fetch_sessions;
 mod gap_notices;
 mod group_ids;

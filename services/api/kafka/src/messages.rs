@@ -12,7 +12,7 @@ use kafka_protocol::protocol::{Decodable, Encodable};
 /// Maximum number of integers and strings in a message. It limits the memory used in decoding: a list of a million
 /// empty names takes 40 times its encoded size in memory.
 const MAX_MESSAGE_FIELDS: u32 = 250_000;
-const LENGTH_PREFIX_BYTES: usize = 4;
+pub(crate) const LENGTH_PREFIX_BYTES: usize = 4;
 
 /// An error decoding or encoding a Kafka message.
 #[derive(Debug, thiserror::Error)]

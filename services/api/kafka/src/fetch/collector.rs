@@ -4,10 +4,10 @@
 use std::any::Any;
 use std::collections::BTreeMap;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::fetch_response::PartitionData;
-use meridian_batch::{BatchView, layout};
+use meridian_batch::BatchView;
 use meridian_types::{Lane, Offset, StreamId};
 use meridian_wire::ApiError;
 use meridian_wire::v1::stalled_transaction::State;
@@ -15,6 +15,7 @@ use meridian_wire::v1::stalled_transaction::State;
 use crate::backend::{ReadRequest, ReadResult};
 use crate::error_codes;
 use crate::fetch::aborted::AbortedTransactions;
+use crate::fetch_response::{PartitionResponse, Records};
 use crate::topic::names::Topic;
 
 /// Backend memory permits for the batches read, held until the response has been sent.
@@ -188,14 +189,14 @@ impl PartitionRead {
         Ok((self.batches.len() > previous_batch_count).then_some(memory_guard))
     }
 
-    fn into_response(self) -> PartitionData {
-        let records = concat_batches(self.batches, self.topic.leader_epoch());
-        PartitionData::default()
+    fn into_response(self) -> PartitionResponse {
+        let records = Records { batches: self.batches, leader_epoch: self.topic.leader_epoch() };
+        let data = PartitionData::default()
             .with_high_watermark(self.high_watermark.0 as i64)
             .with_last_stable_offset(self.last_stable_offset.0 as i64)
             .with_aborted_transactions(self.aborted_transactions.map(|aborted| aborted.transactions))
-            .with_log_start_offset(self.log_start_offset.0 as i64)
-            .with_records(Some(records))
+            .with_log_start_offset(self.log_start_offset.0 as i64);
+        PartitionResponse { data, records }
     }
 }
 
@@ -203,18 +204,6 @@ impl PartitionRead {
 fn next_offset(batch_view: &BatchView<'_>) -> Option<Offset> {
     let last_offset_delta = u64::try_from(batch_view.last_offset_delta()).ok()?;
     batch_view.base_offset().0.checked_add(last_offset_delta + 1).map(Offset)
-}
-
-/// Concatenates batches and overwrites their leader epoch with the one in the metadata. Clients remember the newest
-/// epoch that they have seen, and reject metadata with an older one.
-fn concat_batches(batches: Vec<Bytes>, epoch: i32) -> Bytes {
-    let mut buffer = BytesMut::with_capacity(batches.iter().map(Bytes::len).sum());
-    for batch in batches {
-        let epoch_byte_offset = buffer.len() + layout::LEADER_EPOCH;
-        buffer.extend_from_slice(&batch);
-        buffer[epoch_byte_offset..epoch_byte_offset + 4].copy_from_slice(&epoch.to_be_bytes());
-    }
-    buffer.freeze()
 }
 
 /// Maps a read error to a code that consumers expect in a fetch response. Any other code makes them stop.
@@ -399,10 +388,13 @@ impl FetchCollector {
 
     /// Returns each partition's response data, and the memory permits for that data. The caller must set each
     /// response's partition index.
-    pub fn into_responses(self) -> (Vec<PartitionData>, MemoryPermits) {
+    pub fn into_responses(self) -> (Vec<PartitionResponse>, MemoryPermits) {
         let response = |partition_read: Result<PartitionRead, ResponseError>| match partition_read {
             Ok(partition_read) => partition_read.into_response(),
-            Err(error) => PartitionData::default().with_error_code(error.code()).with_high_watermark(-1),
+            Err(error) => PartitionResponse {
+                data: PartitionData::default().with_error_code(error.code()).with_high_watermark(-1),
+                records: Records::default(),
+            },
         };
         (self.partitions.into_iter().map(response).collect(), self.memory_permits)
     }
@@ -410,12 +402,15 @@ impl FetchCollector {
 
 #[cfg(test)]
 mod tests {
+    use kafka_protocol::messages::FetchResponse;
+    use kafka_protocol::messages::fetch_response::FetchableTopicResponse;
     use meridian_batch::stamped;
     use meridian_types::LogEpoch;
     use meridian_wire::Reason;
 
     use super::*;
     use crate::fake::{self, FakeBackend};
+    use crate::fetch_response::ChunkedFetchResponse;
 
     /// Creates a collector with one partition per start offset.
     fn new_collector(start_offsets: &[u64], partition_bytes: usize, total_bytes: usize) -> FetchCollector {
@@ -461,9 +456,7 @@ mod tests {
     /// Returns the number of batches of each partition in the response.
     fn batch_counts(collector: FetchCollector) -> Vec<usize> {
         let (responses, permits) = collector.into_responses();
-        let count_batches =
-            |response: &PartitionData| response.records.as_ref().unwrap().len() / stored_batch(0).len();
-        let batches: Vec<usize> = responses.iter().map(count_batches).collect();
+        let batches: Vec<usize> = responses.iter().map(|response| response.records.batches.len()).collect();
         assert_eq!(permits.len(), batches.iter().filter(|batches| **batches > 0).count());
         batches
     }
@@ -525,7 +518,10 @@ mod tests {
         collector_at_gap.next_reads();
         collector_at_gap.add_results(vec![read_with_gap()]);
         assert_eq!(collector_at_gap.gaps().iter().map(|(_, resume)| resume.0).collect::<Vec<_>>(), [20]);
-        assert_eq!(collector_at_gap.into_responses().0[0].error_code, ResponseError::OffsetOutOfRange.code());
+        assert_eq!(
+            collector_at_gap.into_responses().0[0].data.error_code,
+            ResponseError::OffsetOutOfRange.code()
+        );
     }
 
     #[test]
@@ -547,8 +543,8 @@ mod tests {
         ]);
         assert!(!collector.has_more() && !collector.has_unreadable_data());
         let (responses, _) = collector.into_responses();
-        assert_eq!((responses[0].last_stable_offset, responses[0].high_watermark), (2, 5));
-        assert_eq!(responses[0].aborted_transactions, Some(Vec::new()));
+        assert_eq!((responses[0].data.last_stable_offset, responses[0].data.high_watermark), (2, 5));
+        assert_eq!(responses[0].data.aborted_transactions, Some(Vec::new()));
     }
 
     #[test]
@@ -557,8 +553,12 @@ mod tests {
         collector.next_reads();
         collector.add_results(vec![read_result(3..4, 4)]);
         let (responses, _) = collector.into_responses();
-        let records = responses[0].records.clone().unwrap();
-        let batch = BatchView::new(&records).unwrap();
+        let PartitionResponse { data, records } = responses[0].clone();
+        let topic = FetchableTopicResponse::default().with_partitions(vec![data]);
+        let fields = FetchResponse::default().with_responses(vec![topic]);
+        let encoded = ChunkedFetchResponse { fields, records: vec![records] }.encode(4, 0).unwrap().concat();
+        // In this version, the response ends with the last batch.
+        let batch = BatchView::new(&encoded[encoded.len() - stored_batch(3).len()..]).unwrap();
         assert_eq!((batch.partition_leader_epoch(), batch.base_offset()), (LogEpoch(1), Offset(3)));
         assert_eq!(batch.crc(), batch.computed_crc());
     }

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::backend::{Caller, LaneOffsets, QuotaDirection};
 use crate::fetch::collector::{FetchCollector, MemoryPermits, PartitionRead};
 use crate::fetch::request::{FetchOptions, to_session_request};
+use crate::fetch_response::{ChunkedFetchResponse, PartitionResponse};
 use crate::fetch_sessions::{FetchParams, FetchSessions, PartitionKey, PartitionResponses, TopicRef};
 use crate::gap_notices::GapNotices;
 use crate::session::Session;
@@ -37,7 +38,7 @@ pub(crate) async fn fetch<C: Caller>(
     session: &Session<C>,
     version: i16,
     request: FetchRequest,
-) -> FetchResponse {
+) -> ChunkedFetchResponse {
     let (response, permits) =
         handle_fetch(session.caller(), session.fetch_sessions(), &session.gap_notices(), version, request)
             .await;
@@ -51,13 +52,13 @@ async fn handle_fetch<C: Caller>(
     gap_notices: &GapNotices,
     version: i16,
     request: FetchRequest,
-) -> (FetchResponse, MemoryPermits) {
+) -> (ChunkedFetchResponse, MemoryPermits) {
     let options = FetchOptions::from_request(&request);
     let deadline = Instant::now() + options.max_wait;
     let start_result = sessions.lock().start_fetch(to_session_request(version, request));
     let pending_fetch = match start_result {
         Ok(pending_fetch) => pending_fetch,
-        Err(error) => return (FetchResponse::default().with_error_code(error.code()), MemoryPermits::new()),
+        Err(error) => return (error_response(error), MemoryPermits::new()),
     };
     // Cap the response at the client's egress limit, because a larger one would be followed by a long throttle.
     let egress_limit_bytes =
@@ -79,14 +80,22 @@ async fn handle_fetch<C: Caller>(
     let bytes_read = collector.bytes_by_stream();
     let (responses, permits) = collector.into_responses();
     let finish_result = sessions.lock().finish(pending_fetch, responses, new_session_id());
-    let response = match finish_result {
+    let mut response = match finish_result {
         Ok((id, partition_responses)) => {
             bytes_read.into_iter().for_each(|(stream, bytes)| caller.record_egress(stream, bytes));
-            FetchResponse::default().with_session_id(id).with_responses(group_by_topic(partition_responses))
+            build_response(id, partition_responses)
         }
-        Err(error) => FetchResponse::default().with_error_code(error.code()),
+        Err(error) => error_response(error),
     };
-    (response.with_throttle_time_ms(QuotaDirection::Fetch.throttle_ms(caller)), permits)
+    response.fields.throttle_time_ms = QuotaDirection::Fetch.throttle_ms(caller);
+    (response, permits)
+}
+
+fn error_response(error: ResponseError) -> ChunkedFetchResponse {
+    ChunkedFetchResponse {
+        fields: FetchResponse::default().with_error_code(error.code()),
+        records: Vec::new(),
+    }
 }
 
 /// Returns a random session id, which is unlikely to match one from another connection.
@@ -202,10 +211,13 @@ async fn reject_offsets_past_end<C: Caller>(caller: &C, collector: &mut FetchCol
     }
 }
 
-fn group_by_topic(responses: PartitionResponses) -> Vec<FetchableTopicResponse> {
+/// Groups consecutive partitions by topic.
+fn build_response(session_id: i32, responses: PartitionResponses) -> ChunkedFetchResponse {
     let mut topics: Vec<(TopicRef, FetchableTopicResponse)> = Vec::new();
-    for (key, response_data) in responses {
-        let response_data = response_data.with_partition_index(key.partition);
+    let mut all_records = Vec::with_capacity(responses.len());
+    for (key, PartitionResponse { data, records }) in responses {
+        all_records.push(records);
+        let response_data = data.with_partition_index(key.partition);
         match topics.last_mut().filter(|(topic_ref, _)| *topic_ref == key.topic) {
             Some((_, topic)) => topic.partitions.push(response_data),
             None => {
@@ -220,5 +232,7 @@ fn group_by_topic(responses: PartitionResponses) -> Vec<FetchableTopicResponse> 
             }
         }
     }
-    topics.into_iter().map(|(_, topic)| topic).collect()
+    let topics = topics.into_iter().map(|(_, topic)| topic).collect();
+    let fields = FetchResponse::default().with_session_id(session_id).with_responses(topics);
+    ChunkedFetchResponse { fields, records: all_records }
 }

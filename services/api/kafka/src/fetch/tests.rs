@@ -1,13 +1,17 @@
 //! Tests of Fetch against the in-memory backend.
 
+use bytes::Bytes;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::fetch_response::PartitionData;
+use kafka_protocol::messages::{ApiKey, ResponseHeader};
+use kafka_protocol::protocol::Decodable as _;
 use meridian_batch::layout::{BATCH_LENGTH_OFFSET, LEADER_EPOCH};
 use meridian_batch::{Limits, decode};
 use meridian_types::{Lane, Partition};
 
 use super::*;
 use crate::fake::{FakeBackend, FakeCaller, LOCAL_ORIGIN, REMOTE_ORIGIN, batch};
+use crate::messages::LENGTH_PREFIX_BYTES;
 
 /// A client of the stream `orders`, which has three partitions.
 struct TestClient {
@@ -39,7 +43,16 @@ impl TestClient {
     }
 
     async fn fetch(&self, request: FetchRequest) -> FetchResponse {
-        handle_fetch(&self.caller, &self.sessions, &GapNotices::default(), 12, request).await.0
+        self.fetch_with(&GapNotices::default(), 12, request).await
+    }
+
+    /// Returns the response as a client decodes it.
+    async fn fetch_with(&self, notices: &GapNotices, version: i16, request: FetchRequest) -> FetchResponse {
+        let (response, _) = handle_fetch(&self.caller, &self.sessions, notices, version, request).await;
+        let mut bytes =
+            Bytes::from(response.encode(version, 7).unwrap().concat()).slice(LENGTH_PREFIX_BYTES..);
+        ResponseHeader::decode(&mut bytes, ApiKey::Fetch.response_header_version(version)).unwrap();
+        FetchResponse::decode(&mut bytes, version).unwrap()
     }
 
     async fn fetch_partitions(&self, request: FetchRequest) -> Vec<FetchedPartition> {
@@ -178,7 +191,7 @@ async fn reports_stalled_or_skipped_transaction_once_without_losing_events() {
     let fetch = async |id: &'static str, version: i16, fetch_offset: i64| {
         let notices = node.for_client([127, 0, 0, 1].into(), StrBytes::from_static_str(id));
         let request = fetch_request("orders", &[(0, fetch_offset), (1, 0)]).with_isolation_level(1);
-        let (response, _) = handle_fetch(&client.caller, &client.sessions, &notices, version, request).await;
+        let response = client.fetch_with(&notices, version, request).await;
         let mut partitions: Vec<FetchedPartition> =
             response.responses.into_iter().flat_map(|topic| topic.partitions).map(decode_partition).collect();
         assert_eq!(partitions[1].offsets, [0], "the other partition is served");
@@ -211,8 +224,7 @@ async fn alias_has_the_offsets_of_the_local_topic() {
         assert_eq!(past_end[0].error, Some(ResponseError::OffsetOutOfRange));
         let mut request = fetch_request("", &[(0, 0)]);
         request.topics[0].topic_id = find::by_name_locally(&client.caller, name).unwrap().id();
-        let (mut response, _) =
-            handle_fetch(&client.caller, &client.sessions, &GapNotices::default(), 13, request).await;
+        let mut response = client.fetch_with(&GapNotices::default(), 13, request).await;
         assert_eq!(decode_partition(response.responses[0].partitions.remove(0)).offsets, [0, 1]);
     }
 }
@@ -225,8 +237,7 @@ async fn resolves_topics_by_id() {
     for (id, error) in [(id, None), (uuid::Uuid::max(), Some(ResponseError::UnknownTopicId))] {
         let mut request = fetch_request("", &[(0, 0)]);
         request.topics[0].topic_id = id;
-        let (mut response, _) =
-            handle_fetch(&client.caller, &client.sessions, &GapNotices::default(), 13, request).await;
+        let mut response = client.fetch_with(&GapNotices::default(), 13, request).await;
         assert_eq!(response.responses[0].topic_id, id);
         assert_eq!(decode_partition(response.responses[0].partitions.remove(0)).error, error);
     }

@@ -138,12 +138,12 @@ async fn run_frame_action<C: Caller>(
     }
     match frame_action {
         FrameAction::Respond(bytes) | FrameAction::Reject(bytes) => {
-            Ok(Some(Response { bytes, _permits: Vec::new() }))
+            Ok(Some(Response::new(vec![bytes.freeze()], Vec::new())))
         }
         FrameAction::Dispatch { session, request, permit } => {
             let response = answer(&session, request).await?;
             drop(permit);
-            Ok(response.map(|bytes| Response { bytes, _permits: session.into_memory_guards() }))
+            Ok(response.map(|chunks| Response::new(chunks, session.into_memory_guards())))
         }
     }
 }

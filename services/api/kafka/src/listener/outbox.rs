@@ -4,19 +4,28 @@ use std::any::Any;
 use std::collections::VecDeque;
 use std::io::IoSlice;
 
-use bytes::{Buf, BytesMut};
+use bytes::{Buf, Bytes};
 
 /// An encoded response.
 pub(super) struct Response {
-    pub bytes: BytesMut,
+    /// The unsent bytes. No chunk is empty.
+    chunks: VecDeque<Bytes>,
     /// Memory permits that the handler attached to the response, released on drop.
-    pub _permits: Vec<Box<dyn Any + Send + Sync>>,
+    _permits: Vec<Box<dyn Any + Send + Sync>>,
+}
+
+impl Response {
+    pub fn new(mut chunks: Vec<Bytes>, permits: Vec<Box<dyn Any + Send + Sync>>) -> Self {
+        chunks.retain(|chunk| !chunk.is_empty());
+        Self { chunks: chunks.into(), _permits: permits }
+    }
 }
 
 /// Queue of unsent responses. Its [`Buf`] implementation yields the bytes to write.
 #[derive(Default)]
 pub(super) struct Outbox {
     responses: VecDeque<Response>,
+    unsent_bytes: usize,
     /// Set while the writer may have buffered data.
     needs_flush: bool,
 }
@@ -24,6 +33,7 @@ pub(super) struct Outbox {
 impl Outbox {
     pub fn push(&mut self, response: Response) {
         self.needs_flush = true;
+        self.unsent_bytes += response.chunks.iter().map(Bytes::len).sum::<usize>();
         self.responses.push_back(response);
     }
 
@@ -40,33 +50,40 @@ impl Outbox {
     pub fn mark_flushed(&mut self) {
         self.needs_flush = false;
     }
+
+    fn unsent_chunks(&self) -> impl Iterator<Item = &Bytes> {
+        self.responses.iter().flat_map(|response| &response.chunks)
+    }
 }
 
 impl Buf for Outbox {
     fn remaining(&self) -> usize {
-        self.responses.iter().map(|response| response.bytes.len()).sum()
+        self.unsent_bytes
     }
 
     fn chunk(&self) -> &[u8] {
-        self.responses.front().map_or(&[], |response| &response.bytes)
+        self.unsent_chunks().next().map_or(&[], |chunk| &chunk[..])
     }
 
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let mut filled_slices = 0;
-        for (slice, response) in slices.iter_mut().zip(&self.responses) {
-            *slice = IoSlice::new(&response.bytes);
+        for (slice, chunk) in slices.iter_mut().zip(self.unsent_chunks()) {
+            *slice = IoSlice::new(chunk);
             filled_slices += 1;
         }
         filled_slices
     }
 
     fn advance(&mut self, mut count: usize) {
+        self.unsent_bytes -= count;
         while let Some(response) = self.responses.front_mut() {
-            let sent_bytes = count.min(response.bytes.len());
-            response.bytes.advance(sent_bytes);
-            count -= sent_bytes;
-            if !response.bytes.is_empty() {
-                return;
+            while let Some(chunk) = response.chunks.front_mut() {
+                if count < chunk.len() {
+                    chunk.advance(count);
+                    return;
+                }
+                count -= chunk.len();
+                response.chunks.pop_front();
             }
             self.responses.pop_front();
         }
@@ -83,15 +100,13 @@ mod tests {
     fn releases_permits_with_last_byte_of_response() {
         let memory_guard = Arc::new(());
         let mut outbox = Outbox::default();
-        for text in ["abc", "de"] {
-            outbox.push(Response {
-                bytes: text.as_bytes().into(),
-                _permits: vec![Box::new(memory_guard.clone())],
-            });
+        for chunks in [["a", "bc"], ["de", ""]] {
+            outbox
+                .push(Response::new(chunks.map(Bytes::from).to_vec(), vec![Box::new(memory_guard.clone())]));
         }
         let mut slices = [IoSlice::new(&[]); 4];
-        assert_eq!((outbox.remaining(), outbox.chunks_vectored(&mut slices)), (5, 2));
-        assert_eq!([&*slices[0], &*slices[1]], [&b"abc"[..], b"de"]);
+        assert_eq!((outbox.remaining(), outbox.chunks_vectored(&mut slices)), (5, 3));
+        assert_eq!([&*slices[0], &*slices[1], &*slices[2]], [&b"a"[..], b"bc", b"de"]);
         outbox.advance(2);
         assert_eq!((outbox.chunk(), Arc::strong_count(&memory_guard)), (&b"c"[..], 3));
         outbox.advance(2);

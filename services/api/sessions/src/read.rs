@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use futures::stream::FuturesUnordered;
+use futures::stream::{FuturesOrdered, FuturesUnordered};
 use meridian_batch::{Limits, clear_transactional_flag, decode};
 use meridian_metadata::catalog::StreamRow;
 use meridian_region::Gap;
@@ -36,6 +36,8 @@ use meridian_reads::routed_read::read_in_region;
 
 /// Maximum size of one read of a lane.
 const MAX_READ_BYTES: usize = 4 << 20;
+/// Maximum number of lanes that one call reads concurrently. Each read reserves its full size limit while it runs.
+const MAX_CONCURRENT_READS: usize = 4;
 /// Poll interval for lanes of which this node has no replica.
 const REMOTE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of lanes whose last read position a session tracks.
@@ -101,16 +103,31 @@ impl ProtocolSession {
     /// has no new events, the node lacks memory, or the session has greatly exceeded a quota.
     pub async fn read(&self, fetches: &[LaneFetch]) -> Vec<Result<FetchedLane, ApiError>> {
         let mut results = Vec::with_capacity(fetches.len());
-        let mut holds_memory_permit = false;
-        for (fetch, bounds) in fetches.iter().zip(self.lane_bounds(fetches).await) {
-            let fetch_result = match bounds {
-                Ok(bounds) => self.fetch_lane(fetch, bounds, holds_memory_permit).await,
-                Err(error) => Err(error),
-            };
-            holds_memory_permit |= fetch_result.as_ref().is_ok_and(|results| !results.batches.is_empty());
-            results.push(fetch_result.map_err(|error| self.0.read_call.record_rejection(error)));
+        let mut remaining = fetches.iter().zip(self.lane_bounds(fetches).await);
+        // Only a caller that holds no memory may wait for some, so read one lane at a time until one has batches. That
+        // lane cannot be starved by the later ones.
+        for (fetch, bounds) in remaining.by_ref() {
+            let result = self.fetch_lane(fetch, bounds, false).await;
+            let has_batches = result.as_ref().is_ok_and(|lane| !lane.batches.is_empty());
+            results.push(result);
+            if has_batches {
+                break;
+            }
+        }
+        let mut reads = FuturesOrdered::new();
+        for (fetch, bounds) in remaining {
+            reads.push_back(self.fetch_lane(fetch, bounds, true));
+            if reads.len() == MAX_CONCURRENT_READS {
+                results.extend(reads.next().await);
+            }
+        }
+        while let Some(result) = reads.next().await {
+            results.push(result);
         }
         results
+            .into_iter()
+            .map(|result| result.map_err(|error| self.0.read_call.record_rejection(error)))
+            .collect()
     }
 
     /// Returns the bounds of each lane, or an error if the session may not read it.
@@ -172,9 +189,10 @@ impl ProtocolSession {
     async fn fetch_lane(
         &self,
         fetch: &LaneFetch,
-        (start_offset, mut stable_offset, end_offset): (Offset, Offset, Offset),
+        bounds: LaneBounds,
         holds_memory_permit: bool,
     ) -> Result<FetchedLane, ApiError> {
+        let (start_offset, mut stable_offset, end_offset) = bounds?;
         let LaneFetch { lane, from_offset, max_bytes, read_committed } = *fetch;
         let is_blocked = stable_offset <= from_offset && stable_offset < end_offset;
         let notices_for = |batches: &[LaneBatch]| match read_committed {

@@ -6,16 +6,18 @@ use std::time::{Duration, Instant};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
 use kafka_protocol::messages::describe_producers_request::TopicRequest;
+use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
+use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{
-    AddPartitionsToTxnRequest, DescribeProducersRequest, EndTxnRequest, InitProducerIdRequest,
-    MetadataRequest, TransactionalId,
+    AddPartitionsToTxnRequest, DescribeProducersRequest, EndTxnRequest, FetchRequest, InitProducerIdRequest,
+    MetadataRequest, ProduceRequest, TransactionalId,
 };
 use kafka_protocol::protocol::StrBytes;
-use meridian_batch::{BatchBuilder, Codec, Event, set_transactional_flag};
+use meridian_batch::{BatchBuilder, Codec, Event, set_transactional_flag, stamped};
 use meridian_node::config::{ByteSize, NodeConfig, Span};
 use meridian_sdk::{Client, ClientOptions};
-use meridian_types::Timestamp;
+use meridian_types::{LogEpoch, Offset, Timestamp};
 use meridian_wire::{Reason, v1};
 
 use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
@@ -245,4 +247,52 @@ async fn finds_max_timestamp_far_from_end() {
         client.produce("a", batch.build().unwrap(), LONG_TIMEOUT_MS).await.unwrap();
     }
     assert_eq!(client.offset_at("a", LIST_OFFSETS_MAX_TIMESTAMP).await, 4);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fetches_large_batches_of_many_partitions_from_disk() {
+    const PARTITIONS: i32 = 6;
+    const BATCHES: usize = 4;
+    let node = TestNode::start_with(|config| {
+        config.limits.tail_bytes = ByteSize::from_mib(1);
+        add_kafka_listener(config);
+    })
+    .await;
+    let settings = Some(v1::StreamSettings { partitions: PARTITIONS as u32, ..Default::default() });
+    let request = v1::CreateStreamRequest { stream: Some(stream_ref("a")), settings, timeout_ms: 0 };
+    node.streams().create_stream(request).await.unwrap();
+    let batch_at =
+        |partition: i32, offset: usize| batch_of(&[&format!("{partition}{offset}").repeat(75_000)], None);
+    let mut client = KafkaClient::connect(&node).await;
+    for (offset, index) in (0..BATCHES).flat_map(|offset| (0..PARTITIONS).map(move |index| (offset, index))) {
+        let partition =
+            PartitionProduceData::default().with_index(index).with_records(Some(batch_at(index, offset)));
+        let topic =
+            TopicProduceData::default().with_name(to_topic_name("a")).with_partition_data(vec![partition]);
+        let request = ProduceRequest::default().with_acks(-1).with_timeout_ms(LONG_TIMEOUT_MS);
+        let response = client.call(9, request.with_topic_data(vec![topic])).await;
+        assert_eq!(response.responses[0].partition_responses[0].error_code, 0);
+    }
+
+    let mut next_offsets = [0; PARTITIONS as usize];
+    while next_offsets != [BATCHES; PARTITIONS as usize] {
+        let partitions = (0..).zip(next_offsets).map(|(index, offset)| {
+            let partition = FetchPartition::default().with_partition(index).with_fetch_offset(offset as i64);
+            partition.with_partition_max_bytes(350_000)
+        });
+        let topic =
+            FetchTopic::default().with_topic(to_topic_name("a")).with_partitions(partitions.collect());
+        let request =
+            FetchRequest::default().with_max_wait_ms(5000).with_min_bytes(1).with_topics(vec![topic]);
+        for partition in client.call(12, request).await.responses.remove(0).partitions {
+            assert_eq!(partition.error_code, 0);
+            let (index, mut records) = (partition.partition_index, partition.records.unwrap());
+            let offset = &mut next_offsets[index as usize];
+            while !records.is_empty() {
+                let expected = stamped(batch_at(index, *offset), Offset(*offset as u64), LogEpoch(1));
+                assert!(records.split_to(expected.len()) == expected, "partition {index}, offset {offset}");
+                *offset += 1;
+            }
+        }
+    }
 }

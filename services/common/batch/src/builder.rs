@@ -1,6 +1,7 @@
 //! Encodes events into batches.
 
 use bytes::{BufMut, Bytes};
+use meridian_types::checksum::crc32c;
 use meridian_types::{Offset, ProducerEpoch, ProducerId};
 
 use crate::compress::compress_with_header_space;
@@ -168,7 +169,7 @@ impl BatchBuilder {
         }
         let header = self.encode_header();
         self.buffer[..HEADER_BYTES].copy_from_slice(&header);
-        let crc = crc32c::crc32c(&self.buffer[layout::ATTRIBUTES..]);
+        let crc = crc32c(&self.buffer[layout::ATTRIBUTES..]);
         self.buffer[layout::CRC..layout::CRC + 4].copy_from_slice(&crc.to_be_bytes());
         Ok(self.buffer.into())
     }

@@ -2,6 +2,7 @@
 //! transactions, and have broker-assigned or missing timestamps.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use meridian_types::checksum::crc32c;
 use meridian_types::{Offset, Timestamp};
 
 use crate::decompress::decompress;
@@ -68,7 +69,7 @@ pub fn rewrite_producer(bytes: &[u8], producer: Option<Producer>) -> Result<Byte
     out.put_i64(id);
     out.put_i16(epoch);
     out.put_i32(sequence);
-    let crc = crc32c::crc32c(&batch[ATTRIBUTES..]);
+    let crc = crc32c(&batch[ATTRIBUTES..]);
     (&mut batch[CRC..]).put_u32(crc);
     Ok(batch.freeze())
 }

@@ -5,6 +5,7 @@
 //! number.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
+use meridian_types::checksum::crc32c;
 use meridian_types::{ProducerEpoch, ProducerId, Timestamp};
 
 use crate::layout::{ATTRIBUTES, BASE_SEQUENCE, CONTROL_FLAG, CRC, TRANSACTIONAL_FLAG};
@@ -90,7 +91,7 @@ pub fn set_transactional_flag(batch: Bytes) -> Bytes {
 
 fn replace_attributes(mut batch: BytesMut, attributes: i16) -> Bytes {
     batch[ATTRIBUTES..ATTRIBUTES + 2].copy_from_slice(&attributes.to_be_bytes());
-    let crc = crc32c::crc32c(&batch[ATTRIBUTES..]);
+    let crc = crc32c(&batch[ATTRIBUTES..]);
     batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());
     batch.freeze()
 }

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use bytes::{Bytes, BytesMut};
 use meridian_types::Timestamp;
+use meridian_types::checksum::crc32c;
 
 use crate::decompress::decompress;
 use crate::layout::{ATTRIBUTES, CRC, MAX_TIMESTAMP_POSITION};
@@ -71,7 +72,7 @@ fn accept_batch(
     let mut batch = batch.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
     batch[MAX_TIMESTAMP_POSITION..MAX_TIMESTAMP_POSITION + 8]
         .copy_from_slice(&latest_timestamp.to_be_bytes());
-    let crc = crc32c::crc32c(&batch[ATTRIBUTES..]);
+    let crc = crc32c(&batch[ATTRIBUTES..]);
     batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());
     Ok((batch.freeze(), batch_info))
 }

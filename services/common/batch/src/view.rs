@@ -1,5 +1,6 @@
 //! A zero-copy view of a batch header.
 
+use meridian_types::checksum::crc32c;
 use meridian_types::{LogEpoch, Offset, ProducerEpoch, ProducerId};
 
 use crate::layout::{self, HEADER_BYTES, MAGIC_V2};
@@ -71,7 +72,7 @@ impl<'a> BatchView<'a> {
 
     /// Computes the CRC-32C of the bytes that the stored CRC covers.
     pub fn computed_crc(&self) -> u32 {
-        crc32c::crc32c(&self.bytes[layout::ATTRIBUTES..])
+        crc32c(&self.bytes[layout::ATTRIBUTES..])
     }
 
     pub fn attributes(&self) -> i16 {

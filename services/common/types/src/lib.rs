@@ -1,9 +1,10 @@
-//! Value types shared by all Meridian crates: ids, offsets, epochs, clocks, cursors, names and limits.
+//! Value types shared by all Meridian crates: ids, offsets, epochs, clocks, cursors, names, limits and checksums.
 //!
 //! These types perform no I/O and do not depend on a protocol. Functions that need the time take it as an argument.
 
 #![warn(missing_docs)]
 
+pub mod checksum;
 mod clock;
 mod cursor;
 mod hlc;

@@ -26,10 +26,11 @@
 //! | 84 | 4 | crc32c of bytes 0..84 |
 
 use bytes::{Bytes, BytesMut};
+use meridian_types::checksum::crc32c;
 use meridian_types::{
     Hlc, Lane, LogEpoch, Offset, Origin, Partition, Seq, ShardId, ShardNo, StreamId, TenantId,
 };
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::xxh3_128;
 
 pub const FRAME_HEADER_BYTES: usize = 88;
 /// Maximum payload size: the batch size limit plus headroom for other frame kinds.
@@ -187,7 +188,7 @@ impl FrameHeader {
         let mut out = [0u8; FRAME_HEADER_BYTES];
         out[..CHAIN_HASH_INPUT_BYTES].copy_from_slice(&self.chain_hash_input());
         out[64..80].copy_from_slice(&self.chain_hash.0);
-        let crc = crc32c::crc32c(&out[..HEADER_CRC_POSITION]);
+        let crc = crc32c(&out[..HEADER_CRC_POSITION]);
         out[HEADER_CRC_POSITION..].copy_from_slice(&crc.to_le_bytes());
         out
     }
@@ -200,7 +201,7 @@ impl FrameHeader {
         let Some(header_bytes) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
             return Err(FrameError::Short { have: bytes.len(), need: FRAME_HEADER_BYTES });
         };
-        if crc32c::crc32c(&header_bytes[..HEADER_CRC_POSITION]) != u32_at(header_bytes, HEADER_CRC_POSITION) {
+        if crc32c(&header_bytes[..HEADER_CRC_POSITION]) != u32_at(header_bytes, HEADER_CRC_POSITION) {
             return Err(FrameError::HeaderCrc);
         }
         if header_bytes[1] != FRAME_VERSION {
@@ -241,10 +242,10 @@ impl FrameHeader {
     }
 
     fn chain_hash_after(&self, prev_chain_hash: ChainHash) -> ChainHash {
-        let mut hasher = Xxh3::new();
-        hasher.update(&prev_chain_hash.0);
-        hasher.update(&self.chain_hash_input());
-        ChainHash(hasher.digest128().to_le_bytes())
+        let mut input = [0u8; 16 + CHAIN_HASH_INPUT_BYTES];
+        input[..16].copy_from_slice(&prev_chain_hash.0);
+        input[16..].copy_from_slice(&self.chain_hash_input());
+        ChainHash(xxh3_128(&input).to_le_bytes())
     }
 
     /// Encodes header bytes 0..64, which the chain hash covers.
@@ -285,7 +286,7 @@ impl Frame {
         assert!(payload.len() <= FRAME_PAYLOAD_BYTES_MAX, "a payload of {} bytes", payload.len());
         let mut header = header_fields;
         header.payload_len = payload.len() as u32;
-        header.payload_crc = crc32c::crc32c(&payload);
+        header.payload_crc = crc32c(&payload);
         header.chain_hash = header.chain_hash_after(prev_chain_hash);
         Self { header, payload }
     }
@@ -304,7 +305,7 @@ impl Frame {
             return Err(FrameError::Trailing(have - need));
         }
         let payload = bytes.slice(FRAME_HEADER_BYTES..);
-        if crc32c::crc32c(&payload) != header.payload_crc {
+        if crc32c(&payload) != header.payload_crc {
             return Err(FrameError::PayloadCrc);
         }
         Ok(Self { header, payload })

@@ -47,7 +47,7 @@ impl CrcSeed {
 
     /// Returns the CRC-32C of `bytes`, starting from this seed.
     pub fn crc(self, bytes: &[u8]) -> u32 {
-        crc32c::crc32c_append(self.0, bytes)
+        meridian_types::checksum::crc32c_append(self.0, bytes)
     }
 }
 

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use bytes::Bytes;
+use meridian_types::checksum::crc32c;
 use meridian_types::{Seq, ShardId};
 
 use super::error::ReadError;
@@ -50,7 +51,7 @@ impl FramePrefixes {
         frame_bytes: &[u8],
     ) {
         // The round's CRC does not reveal a payload that was corrupted in memory before it was written.
-        if crc32c::crc32c(&frame_bytes[FRAME_HEADER_BYTES..]) != header.payload_crc {
+        if crc32c(&frame_bytes[FRAME_HEADER_BYTES..]) != header.payload_crc {
             self.corrupt_frames.insert(location);
             return;
         }

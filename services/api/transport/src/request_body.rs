@@ -186,7 +186,10 @@ impl RequestBody {
         self.message_count += 1;
         let bytes = if self.call_kind.bypasses_tonic() { Vec::with_capacity(len) } else { Vec::new() };
         self.partial_message = Some(PartialMessage { remaining_bytes: len, permit, bytes });
-        self.set_deadline(MESSAGE_RECEIVE_TIMEOUT + Duration::from_secs(len as u64 >> 20));
+        // A streamed message that has already arrived needs no deadline.
+        if self.call_kind.has_single_request_message() || self.unparsed_bytes.len() < len {
+            self.set_deadline(MESSAGE_RECEIVE_TIMEOUT + Duration::from_secs(len as u64 >> 20));
+        }
     }
 
     /// Moves buffered bytes into the current message. Returns the bytes to pass to tonic, if any.
@@ -426,6 +429,16 @@ mod tests {
         let mut third_body =
             super::tests::request_body(CallKind::PublishBatches, &budget, [framed_message(6_000)], false);
         assert_eq!(expect_error_reason(next_frame(&mut third_body).await), Reason::Overloaded);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn incomplete_streamed_message_times_out_after_complete_one() {
+        let budget = ByteBudget::new(1 << 20);
+        let mut chunk = [framed_message(100), framed_message(100)].concat();
+        chunk.pop();
+        let mut stream = request_body(CallKind::PublishBatches, &budget, [chunk], false);
+        assert_eq!(expect_data(poll(&mut stream)), PLACEHOLDER_MESSAGE.as_slice());
+        assert_eq!(expect_error_reason(next_frame(&mut stream).await), Reason::Overloaded);
     }
 
     #[tokio::test(start_paused = true)]

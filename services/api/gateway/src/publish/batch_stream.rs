@@ -3,11 +3,15 @@
 //! Order is preserved within a shard. A batch whose shard has no leader waits in its own task. Later batches of that
 //! shard queue behind it, while batches of other shards proceed.
 //!
+//! Requests that have already arrived are handled in a [`Burst`], and share the checks that are common to them.
+//!
 //! While a client is over its quota, the node stops reading its batches. If the pause would be long, the node ends the
 //! stream, because rejecting one batch and accepting the next would break their order.
 
 use std::collections::HashMap;
+use std::pin::pin;
 use std::sync::{Arc, Weak};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +20,8 @@ use meridian_shard::{KeyPartitioning, ShardHandle};
 use meridian_types::{Partition, ShardId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::time::Instant;
+use tonic::Status;
 
 use crate::gateway::Gateway;
 use crate::gateway::quota_table::limit::{LimitKind, PUBLISH_LIMITS};
@@ -37,13 +43,21 @@ const MAX_PARKED_BYTES: u32 = 1024 * 1024;
 /// Maximum bytes in a request besides its batch: names, numbers and the gRPC frame.
 const MAX_REQUEST_OVERHEAD_BYTES: u64 = 4096;
 
+/// Maximum duration of a [`Burst`].
+const MAX_BURST_DURATION: Duration = Duration::from_millis(1);
+
+type ResponsePermit = mpsc::OwnedPermit<v1::PublishBatchesResponse>;
+
+/// The result of [`RequestStream::message`].
+type NextMessage = Result<Option<(v1::PublishBatchesRequest, BytePermit)>, Status>;
+
 /// Reads batches until the client closes its side or the node stops, and responds to each by its deadline.
 pub(crate) async fn serve_batch_stream(
     gateway: Gateway,
     requests: RequestStream<v1::PublishBatchesRequest>,
     responses: ResponseStream<v1::PublishBatchesResponse>,
 ) {
-    let mut deadlines = Deadlines::default();
+    let (gateway, mut deadlines) = (Arc::new(gateway), Deadlines::default());
     read_requests(&gateway, requests, responses, &mut deadlines).await;
     // Drop this task's handle to the gateway before waiting for the deadlines, so that only pending responses keep the
     // gateway alive.
@@ -52,12 +66,12 @@ pub(crate) async fn serve_batch_stream(
 }
 
 async fn read_requests(
-    gateway: &Gateway,
+    gateway: &Arc<Gateway>,
     mut requests: RequestStream<v1::PublishBatchesRequest>,
     responses: ResponseStream<v1::PublishBatchesResponse>,
     deadlines: &mut Deadlines<PendingResponse>,
 ) {
-    let in_flight_counter = Arc::new(());
+    let mut burst = Burst::default();
     let mut queues = ShardQueues::default();
     let (mut cached_stream, mut throttled_tenant) = (None, None);
     let parked_budget = Arc::new(Semaphore::new(MAX_PARKED_BYTES as usize));
@@ -65,33 +79,43 @@ async fn read_requests(
     let reconnect_needed = gateway.until_reconnect_needed();
     tokio::pin!(drain_started, reconnect_needed);
     let final_error = 'taking: loop {
-        // Reserve space for the response before reading the batch. If a client stops reading responses, the node then
-        // stops reading its batches and spends no memory on them.
-        let permit = tokio::select! {
-            // Poll the deadlines first, so that a client that sends continuously cannot starve them.
-            biased;
-            () = deadlines.expire_next() => continue,
-            () = &mut drain_started => break gateway.not_ready_error(),
-            error = &mut reconnect_needed => {
-                gateway.record_rejection(&error);
-                break error;
-            }
-            slot = reserve_response_slot(gateway, &responses, &in_flight_counter) => match slot {
-                ResponseSlot::Reserved(permit) => permit,
-                ResponseSlot::Closed => return,
-                ResponseSlot::SlowReader => return responses.end_as_slow_reader(gateway.config().slow_reader_timeout, gateway.metrics()),
-            },
-        };
-        let message = loop {
-            tokio::select! {
-                biased;
-                () = deadlines.expire_next() => {}
-                () = &mut drain_started => break 'taking gateway.not_ready_error(),
-                error = &mut reconnect_needed => {
-                    gateway.record_rejection(&error);
-                    break 'taking error;
-                }
-                message = requests.message() => break message,
+        let (permit, message) = match burst.next_request(&mut requests, &responses).await {
+            Some(request) => request,
+            None => {
+                // Reserve space for the response before reading the batch. If a client stops reading responses, the
+                // node then stops reading its batches and spends no memory on them.
+                let permit = tokio::select! {
+                    // Poll the deadlines first, so that a client that sends continuously cannot starve them.
+                    biased;
+                    () = deadlines.expire_next() => continue,
+                    () = &mut drain_started => break gateway.not_ready_error(),
+                    error = &mut reconnect_needed => {
+                        gateway.record_rejection(&error);
+                        break error;
+                    }
+                    slot = reserve_response_slot(gateway, &responses) => match slot {
+                        ResponseSlot::Reserved(permit) => permit,
+                        ResponseSlot::Closed => return,
+                        ResponseSlot::SlowReader => {
+                            let timeout = gateway.config().slow_reader_timeout;
+                            return responses.end_as_slow_reader(timeout, gateway.metrics());
+                        }
+                    },
+                };
+                let message = loop {
+                    tokio::select! {
+                        biased;
+                        () = deadlines.expire_next() => {}
+                        () = &mut drain_started => break 'taking gateway.not_ready_error(),
+                        error = &mut reconnect_needed => {
+                            gateway.record_rejection(&error);
+                            break 'taking error;
+                        }
+                        message = requests.message() => break message,
+                    }
+                };
+                burst.restart();
+                (permit, message)
             }
         };
         let (request, message_permit) = match message {
@@ -100,8 +124,7 @@ async fn read_requests(
             // Send the responses to the queued batches first, then end the stream with this status.
             Err(status) => return responses.end_with_status(status),
         };
-        let mut pending_response =
-            PendingResponse::new(gateway.clone(), permit, request.request_id, in_flight_counter.clone());
+        let mut pending_response = PendingResponse::new(Arc::clone(gateway), permit, request.request_id);
         let checked_batch = check_request(
             gateway,
             request,
@@ -121,9 +144,9 @@ async fn read_requests(
             }
             Err(error) => Err(EnqueueError::Rejected(error)),
             Ok(batch) if queues.has_waiters(batch.shard) => Err(EnqueueError::NoLeader(Box::new(batch))),
-            Ok(batch) => match gateway.local_leader(batch.shard) {
+            Ok(batch) => match burst.local_leader(gateway, &batch) {
                 Ok(Some(leader)) => {
-                    enqueue_local(&leader, batch, pending_response, deadlines).await;
+                    enqueue_local(leader, batch, pending_response, deadlines).await;
                     continue;
                 }
                 Ok(None) => deadlines.run_during(gateway.try_enqueue(batch)).await,
@@ -150,6 +173,64 @@ async fn read_requests(
         }
     };
     responses.end_with_error(final_error);
+}
+
+/// A run of requests that are handled without waiting for the client.
+///
+/// Deadlines, shutdown and loss of access are checked between bursts, and each shard's leader and disk space are looked
+/// up once per burst. A cached leader that has just been deposed rejects the batch itself.
+#[derive(Default)]
+struct Burst {
+    /// `None` between bursts.
+    ends_at: Option<Instant>,
+    local_leaders: Vec<ShardHandle>,
+}
+
+impl Burst {
+    fn restart(&mut self) {
+        self.ends_at = Some(Instant::now() + MAX_BURST_DURATION);
+    }
+
+    /// Returns the next request and a slot for its response, if both are available now. Otherwise ends the burst.
+    async fn next_request(
+        &mut self,
+        requests: &mut RequestStream<v1::PublishBatchesRequest>,
+        responses: &ResponseStream<v1::PublishBatchesResponse>,
+    ) -> Option<(ResponsePermit, NextMessage)> {
+        if self.is_active_at(Instant::now())
+            && let Ok(permit) = responses.sender.clone().try_reserve_owned()
+        {
+            let message = pin!(requests.message());
+            if let Poll::Ready(message) = futures::poll!(message) {
+                return Some((permit, message));
+            }
+        }
+        // This drops the shard handles, which would prevent their shards from stopping while the client is idle.
+        *self = Self::default();
+        None
+    }
+
+    fn is_active_at(&self, now: Instant) -> bool {
+        self.ends_at.is_some_and(|ends_at| now < ends_at)
+    }
+
+    /// Like [`Gateway::local_leader`], but reuses a leader that was found earlier in the burst.
+    fn local_leader(
+        &mut self,
+        gateway: &Gateway,
+        batch: &CheckedBatch,
+    ) -> Result<Option<&ShardHandle>, ApiError> {
+        // The batch may have waited for its quota or for the catalog.
+        if !self.is_active_at(batch.started_at) {
+            self.local_leaders.clear();
+        }
+        if let Some(index) = self.local_leaders.iter().position(|leader| leader.id == batch.shard) {
+            return Ok(self.local_leaders.get(index));
+        }
+        let Some(leader) = gateway.local_leader(batch.shard)? else { return Ok(None) };
+        self.local_leaders.push(leader);
+        Ok(self.local_leaders.last())
+    }
 }
 
 /// Delays reading the next batch from `requests` until the tenant's publish quotas allow it. Returns the tenant, or
@@ -314,6 +395,9 @@ struct QueueTicket {
 impl ShardQueues {
     /// Returns whether any batch is waiting in the queue of `shard`, and removes that queue if it is empty.
     fn has_waiters(&mut self, shard: ShardId) -> bool {
+        if self.0.is_empty() {
+            return false;
+        }
         let last_ticket_state = self.0.get_mut(&shard).map(oneshot::Receiver::try_recv);
         let has_waiters = matches!(last_ticket_state, Some(Err(oneshot::error::TryRecvError::Empty)));
         if !has_waiters {
@@ -341,7 +425,7 @@ impl QueueTicket {
 }
 
 enum ResponseSlot {
-    Reserved(mpsc::OwnedPermit<v1::PublishBatchesResponse>),
+    Reserved(ResponsePermit),
     Closed,
     SlowReader,
 }
@@ -349,9 +433,8 @@ enum ResponseSlot {
 /// Reserves a slot in the response stream. Returns `SlowReader` if every slot holds a response and the client reads
 /// none of them within `slow_reader_timeout`.
 async fn reserve_response_slot(
-    gateway: &Gateway,
+    gateway: &Arc<Gateway>,
     responses: &ResponseStream<v1::PublishBatchesResponse>,
-    in_flight_token: &Arc<()>,
 ) -> ResponseSlot {
     loop {
         let slot = responses.sender.clone().reserve_owned();
@@ -360,7 +443,7 @@ async fn reserve_response_slot(
             Ok(Err(_)) => return ResponseSlot::Closed,
             // Keep waiting while batches are in flight. Uncommitted batches also occupy response slots, so a lack of
             // slots does not prove that the client reads slowly.
-            Err(_) if Arc::strong_count(in_flight_token) > 1 => {}
+            Err(_) if Arc::strong_count(gateway) > 1 => {}
             Err(_) => return ResponseSlot::SlowReader,
         }
     }

@@ -30,14 +30,14 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A publish response that has not been sent yet. It holds a reserved slot in the gRPC response stream.
 pub(crate) struct PendingResponse {
-    pub gateway: Gateway,
+    /// Shared by the call's reader and its pending responses, so the reference count shows whether any are pending.
+    pub gateway: Arc<Gateway>,
     permit: mpsc::OwnedPermit<v1::PublishBatchesResponse>,
     request_id: u64,
     /// The stream's partition count, or 0 if unknown.
     pub partitions: u32,
     /// Set once the batch is stored locally and is waiting for other regions.
-    stored_batch: Option<StoredBatch>,
-    _in_flight: Arc<()>,
+    stored_batch: Option<Box<StoredBatch>>,
 }
 
 struct StoredBatch {
@@ -47,14 +47,12 @@ struct StoredBatch {
 }
 
 impl PendingResponse {
-    /// Creates the pending response to a request. The `in_flight` token is held until the response is sent.
     pub fn new(
-        gateway: Gateway,
+        gateway: Arc<Gateway>,
         permit: mpsc::OwnedPermit<v1::PublishBatchesResponse>,
         request_id: u64,
-        in_flight: Arc<()>,
     ) -> Self {
-        Self { gateway, permit, request_id, partitions: 0, stored_batch: None, _in_flight: in_flight }
+        Self { gateway, permit, request_id, partitions: 0, stored_batch: None }
     }
 
     pub fn send(self, result: Result<v1::PublishedBatch, ApiError>) {
@@ -88,7 +86,7 @@ impl PendingResponse {
 impl Expiring for PendingResponse {
     fn expire(mut self) {
         match self.stored_batch.take() {
-            Some(stored) => self.acknowledge_stored_batch(stored),
+            Some(stored) => self.acknowledge_stored_batch(*stored),
             None => self.send(Err(deadline_exceeded_error())),
         }
     }
@@ -147,7 +145,9 @@ impl BatchReply {
         let (gateway, min_regions) = (pending.gateway.clone(), self.sent_batch.min_regions);
         let frame = gateway.frame_position(&ack);
         match gateway.complete_publish(Ok(ack), &self.sent_batch) {
-            Ok(published) => pending.stored_batch = Some(StoredBatch { published, frame, min_regions }),
+            Ok(published) => {
+                pending.stored_batch = Some(Box::new(StoredBatch { published, frame, min_regions }))
+            }
             Err(_) => return,
         }
         drop(response);

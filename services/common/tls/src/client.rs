@@ -15,7 +15,7 @@ use crate::files::TlsFiles;
 use crate::node_name::NodeName;
 use crate::read_ahead::ReadAhead;
 use crate::store::{CertificateStore, TlsRole};
-use crate::stream::MaybeTlsStream;
+use crate::stream::{MaybeTlsStream, SEND_BUFFER_BYTES};
 use crate::trust::{ExpectedPeer, PeerCertificate, PeerVerifier};
 use crate::verification::{AnyHostVerifier, VerificationMode};
 
@@ -130,6 +130,7 @@ impl ClientTls {
         let handshake_start = Instant::now();
         let handshake_result = TlsConnector::from(config).connect(name, ReadAhead::new(io)).await;
         let mut stream = handshake_result.map_err(to_tls_error)?;
+        stream.get_mut().1.set_buffer_limit(Some(SEND_BUFFER_BYTES));
         if store.files.certificate.is_some() {
             // In TLS 1.3, the handshake ends before the server has verified the client's certificate. Wait for a
             // possible rejection now, because later it could not be told apart from any other broken connection.

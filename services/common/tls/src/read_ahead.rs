@@ -7,8 +7,10 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
-/// The size of the read-ahead buffer, which fits two TLS records of the maximum size.
-const READ_AHEAD_BYTES: usize = 32 * 1024;
+/// The size of the read-ahead buffer, which fits about eight TLS records of the maximum size.
+const READ_AHEAD_BYTES: usize = 128 * 1024;
+/// The size of the buffer for a connection's first bytes, which may turn out to be plaintext.
+const PEEK_BYTES: usize = 32 * 1024;
 
 /// A stream with a read-ahead buffer.
 #[derive(Debug)]
@@ -39,7 +41,7 @@ impl<IO: AsyncRead + Unpin> ReadAhead<IO> {
     /// Returns the peer's first bytes without consuming them. Empty if the peer has closed the connection.
     pub async fn peek(&mut self) -> io::Result<&[u8]> {
         if self.buffer.is_empty() {
-            self.buffer.reserve(READ_AHEAD_BYTES);
+            self.buffer.reserve(PEEK_BYTES);
             self.io.read_buf(&mut self.buffer).await?;
         }
         Ok(&self.buffer)

@@ -15,7 +15,7 @@ use crate::error::{CertificateOwner, TlsError};
 use crate::files::TlsFiles;
 use crate::read_ahead::ReadAhead;
 use crate::store::{CertificateStore, ListenerAudience, TlsRole, TlsStatus};
-use crate::stream::MaybeTlsStream;
+use crate::stream::{MaybeTlsStream, SEND_BUFFER_BYTES};
 use crate::trust::PeerCertificate;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -117,13 +117,16 @@ impl ServerTls {
                 return Err(error);
             }
         };
-        let stream = match TlsAcceptor::from(config).accept(io).into_fallible().await {
+        let mut stream = match TlsAcceptor::from(config).accept(io).into_fallible().await {
             Ok(stream) => stream,
             Err((error, io)) => {
                 drain_and_close(io).await;
                 return Err(to_tls_error(error));
             }
         };
+        if matches!(self.audience, ListenerAudience::Nodes(_)) {
+            stream.get_mut().1.set_buffer_limit(Some(SEND_BUFFER_BYTES));
+        }
         let (_, session) = stream.get_ref();
         let certificate = match (session.peer_certificates(), &loaded_config.trust_store) {
             (Some(chain), Some(trust)) => PeerCertificate::new(chain, self.audience.expected_peer(), trust),

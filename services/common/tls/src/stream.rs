@@ -18,6 +18,11 @@ use crate::trust::PeerCertificate;
 /// How often the peer's certificate is verified again.
 const CERTIFICATE_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The limit on unsent ciphertext for outgoing connections and connections between nodes. It fits an HTTP/2 frame of
+/// 256 KiB, which is then sent in one system call. Accepted client connections are numerous, so they keep the 64 KiB
+/// default of rustls.
+pub(crate) const SEND_BUFFER_BYTES: usize = 272 * 1024;
+
 /// The connection returned by `ServerTls::accept` and `ClientTls::connect`.
 ///
 /// If the peer's certificate expires, is revoked or loses its CA, reads fail with an [`io::Error`] that wraps a

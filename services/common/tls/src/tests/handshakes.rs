@@ -29,6 +29,20 @@ async fn client_and_server_exchange_data() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn client_encrypts_large_frame_in_one_write() {
+    let test_ca = TestCa::new();
+    let server = client_listener_tls(test_ca.issue_server_files());
+    let (server_side, client_side) =
+        connect_pair(&server, &test_ca.anonymous_client(), &host_identity("localhost")).await;
+    let (mut server_side, mut client_side) = (server_side.unwrap(), client_side.unwrap());
+    let frame: Vec<u8> = (0..256 * 1024 + 9).map(|index| (index % 251) as u8).collect();
+    assert_eq!(client_side.write(&frame).await.unwrap(), frame.len());
+    let mut received = vec![0; frame.len()];
+    tokio::try_join!(client_side.flush(), server_side.read_exact(&mut received)).unwrap();
+    assert!(received == frame, "the server received different bytes");
+}
+
+#[tokio::test(start_paused = true)]
 async fn rejects_wrong_host_and_untrusted_server() {
     let (test_ca, other_ca) = (TestCa::new(), TestCa::new());
     let server = client_listener_tls(test_ca.issue_server_files());

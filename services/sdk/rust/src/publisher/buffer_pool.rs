@@ -3,9 +3,9 @@
 
 use bytes::Bytes;
 
-/// The maximum total size of the pooled buffers. A small pool is enough, because acknowledged batches return their
-/// buffers about as fast as new batches take them.
-const MAX_POOL_BYTES: usize = 2 * 1024 * 1024;
+/// The maximum total size of the pooled buffers. A node acknowledges all batches of a disk write at once, so the pool
+/// must fit the buffers of such a write until new batches take them.
+const MAX_POOL_BYTES: usize = 8 * 1024 * 1024;
 
 /// A pool of buffers that each have capacity for one batch.
 pub(super) struct BufferPool {

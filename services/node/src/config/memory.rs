@@ -26,8 +26,8 @@ const LANE_WATCH_MEMORY_BYTES: u64 = 32 << 10;
 const PRODUCER_MEMORY_PER_SHARD: u64 = 4 << 20;
 /// Memory per client connection for one incoming HTTP/2 frame, excluding the flow-control window.
 const CONNECTION_MEMORY_BYTES: u64 = 192 << 10;
-/// TLS overhead per connection: two incoming records, one decrypted record and the encrypted send buffer.
-const TLS_OVERHEAD_BYTES: u64 = 160 << 10;
+/// TLS overhead per connection: the read-ahead buffer, one decrypted record and the encrypted send buffer.
+const TLS_OVERHEAD_BYTES: u64 = 256 << 10;
 /// Memory per request. It covers the headers, a small decoded message, a frame that is waiting for capacity, and the
 /// response that HTTP/2 buffers until the client reads it.
 const REQUEST_MEMORY_BYTES: u64 = 768 << 10;

@@ -303,7 +303,8 @@ impl WriterRegion {
 pub struct PublishRequest {
     pub stream: Arc<StreamView>,
     pub partition: Partition,
-    /// A v2 `RecordBatch` as the client encoded it.
+    /// A v2 `RecordBatch` as the client encoded it. Its buffer holds little else, so it can be cached without a copy. If
+    /// its checksum is wrong, the BAD_BATCH error must have a `computed_crc` detail.
     pub batch: Bytes,
     /// The client's request timeout.
     pub timeout: Duration,

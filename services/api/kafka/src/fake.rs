@@ -130,8 +130,13 @@ impl FakeBackend {
 
     /// Appends a batch to a lane of any region.
     pub fn append(&self, lane: Lane, batch: Bytes) -> Result<Offset, ApiError> {
-        let to_bad_batch_error =
-            |error: meridian_batch::BatchError| ApiError::new(Reason::BadBatch, error.to_string());
+        let to_bad_batch_error = |error: meridian_batch::BatchError| {
+            let api_error = ApiError::new(Reason::BadBatch, error.to_string());
+            match error {
+                meridian_batch::BatchError::Crc { computed, .. } => api_error.with("computed_crc", computed),
+                _ => api_error,
+            }
+        };
         let (batch, info) = accept_non_transactional(batch, &Limits::DEFAULT).map_err(to_bad_batch_error)?;
         let mut cluster = self.0.cluster.lock();
         let log =

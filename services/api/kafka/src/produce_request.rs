@@ -1,6 +1,8 @@
-//! A zero-copy decoder for Produce requests, which are frequent and can be large.
+//! Decodes Produce requests, which are frequent and can be large. Memory use is bounded by the input size.
 //!
-//! The decoded batches are slices of the input, and memory use is bounded by the input size.
+//! A batch that fills its request takes over the request's buffer. Everything else is copied out of the request. Each
+//! batch is then the only user of its buffer, so the shard stamps its offset in place, and caching it keeps no other
+//! data alive.
 
 use bytes::{Buf as _, Bytes};
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
@@ -13,6 +15,10 @@ use crate::messages::{CodecError, codec_error};
 const FIRST_FLEXIBLE_VERSION: i16 = 9;
 /// Maximum number of topics and partitions in a request.
 const MAX_LIST_ENTRIES: u32 = 100_000;
+/// A request of at least this size must have a buffer of its own. Smaller requests can share one.
+pub(crate) const MIN_UNSHARED_REQUEST_BYTES: usize = 16 << 10;
+/// A batch takes over its request's buffer only if the header and the rest of the body are each at most this large.
+pub(crate) const MAX_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// Decodes versions 3 to 12, as defined in Kafka's `ProduceRequest.json`. Tagged fields are skipped, because none is
 /// defined yet.
@@ -26,8 +32,13 @@ pub(crate) fn decode(bytes: Bytes, version: i16) -> Result<ProduceRequest, Codec
              client for Kafka 0.11 or later",
         ));
     }
-    let mut reader =
-        FieldReader { bytes, is_flexible: version >= FIRST_FLEXIBLE_VERSION, entries_left: MAX_LIST_ENTRIES };
+    let min_uncopied_bytes = bytes.len().saturating_sub(MAX_OVERHEAD_BYTES).max(MIN_UNSHARED_REQUEST_BYTES);
+    let mut reader = FieldReader {
+        bytes,
+        min_uncopied_bytes,
+        is_flexible: version >= FIRST_FLEXIBLE_VERSION,
+        entries_left: MAX_LIST_ENTRIES,
+    };
     let transactional_id = reader.read_string()?.map(TransactionalId::from);
     let acks = reader.bytes.try_get_i16()?;
     let timeout_ms = reader.bytes.try_get_i32()?;
@@ -50,6 +61,8 @@ pub(crate) fn decode(bytes: Bytes, version: i16) -> Result<ProduceRequest, Codec
 /// Reads fields from the remaining bytes of a request.
 struct FieldReader {
     bytes: Bytes,
+    /// Shorter fields are copied.
+    min_uncopied_bytes: usize,
     is_flexible: bool,
     entries_left: u32,
 }
@@ -85,7 +98,8 @@ impl FieldReader {
                 self.bytes.len()
             )));
         }
-        Ok(self.bytes.split_to(length))
+        let field = self.bytes.split_to(length);
+        Ok(if length < self.min_uncopied_bytes { Bytes::copy_from_slice(&field) } else { field })
     }
 
     fn read_string(&mut self) -> Result<Option<StrBytes>, CodecError> {
@@ -167,6 +181,23 @@ mod tests {
         for request in [produce_request(0), produce_request(1), produce_request(200), transactional_request] {
             for version in 3..=12 {
                 assert_eq!(decode(encode(&request, version), version).unwrap(), request, "version {version}");
+            }
+        }
+    }
+
+    #[test]
+    fn batches_own_their_buffers_and_a_single_large_batch_is_not_copied() {
+        for (sizes, is_copied) in [(vec![50_000], false), (vec![500], true), (vec![50_000, 50_000], true)] {
+            let mut request = produce_request(1);
+            let to_partition =
+                |size| PartitionProduceData::default().with_records(Some(vec![7; size].into()));
+            request.topic_data[0].partition_data = sizes.into_iter().map(to_partition).collect();
+            let bytes = encode(&request, 9);
+            let request_addresses = bytes.as_ptr_range();
+            for partition in &decode(bytes, 9).unwrap().topic_data[0].partition_data {
+                let records = partition.records.as_ref().unwrap();
+                assert!(records.is_unique());
+                assert!(is_copied || request_addresses.contains(&records.as_ptr()));
             }
         }
     }

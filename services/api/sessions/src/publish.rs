@@ -16,7 +16,8 @@ use meridian_transport::call_limits::BATCH_OVERHEAD_BYTES;
 impl ProtocolSession {
     /// Publishes a RecordBatch v2 and waits up to `timeout` until it is as durable as the stream requires. Returns the
     /// offset of its first event, also for a duplicate. Batches of one partition are appended in the order in which
-    /// their futures were first polled.
+    /// their futures were first polled. The batch may stay cached for readers, so it must not be a small slice of a
+    /// larger buffer.
     ///
     /// Rate quotas are enforced before the request is read, by [`ProtocolSession::wait_for_quota`]. Rejecting a batch
     /// here would let the next one overtake it.
@@ -69,9 +70,6 @@ impl ProtocolSession {
         let needed_bytes = batch.len() as u64 + BATCH_OVERHEAD_BYTES;
         let permit =
             gateway.budgets().request_messages.acquire_with_timeout(needed_bytes, "requests").await?;
-        // Copy the batch, because it may stay cached for readers and would otherwise keep the whole request buffer
-        // alive.
-        let batch = Bytes::copy_from_slice(&batch);
         let ack_policy = AckPolicy { min_regions, deadline };
         let batch_memory = BatchMemory::new(permit, BytePermit::default());
         let checked_batch = gateway.check_publish(

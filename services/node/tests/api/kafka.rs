@@ -264,6 +264,10 @@ async fn fetches_large_batches_of_many_partitions_from_disk() {
     let batch_at =
         |partition: i32, offset: usize| batch_of(&[&format!("{partition}{offset}").repeat(75_000)], None);
     let mut client = KafkaClient::connect(&node).await;
+    let mut corrupt_batch = batch_at(0, 0).to_vec();
+    corrupt_batch[1000] ^= 1;
+    let result = client.produce("a", corrupt_batch.into(), LONG_TIMEOUT_MS).await;
+    assert_eq!(result, Err(ResponseError::CorruptMessage));
     for (offset, index) in (0..BATCHES).flat_map(|offset| (0..PARTITIONS).map(move |index| (offset, index))) {
         let partition =
             PartitionProduceData::default().with_index(index).with_records(Some(batch_at(index, offset)));

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use kafka_protocol::messages::ApiKey;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::sync::OwnedSemaphorePermit;
@@ -13,6 +13,7 @@ use super::auth::ConnectionAuth;
 use super::error::ConnectionError;
 use super::foreign_protocol::ForeignProtocol;
 use crate::backend::{Backend, Caller as _, QuotaDirection};
+use crate::produce_request::MIN_UNSHARED_REQUEST_BYTES;
 
 /// Kafka's default request size limit.
 const MAX_PRODUCE_BYTES: usize = 100 * 1024 * 1024;
@@ -74,7 +75,7 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
     pub async fn next(&mut self) -> Result<Option<Frame>, ConnectionError> {
         let listener = self.auth.listener();
         if self.buffer.is_empty() {
-            // Release the buffer, which may have grown for a large request.
+            // Release the buffer, so that an idle connection holds a small one.
             self.buffer = BytesMut::new();
             let time_limit =
                 if self.has_received_data { listener.settings.idle_timeout } else { FIRST_BYTE_TIMEOUT };
@@ -126,13 +127,30 @@ impl<'a, B: Backend, R: AsyncRead + Unpin> FrameReader<'a, B, R> {
         // The `bytes` requested are within the limits checked above. Acquiring fails only on a closed semaphore, and
         // this semaphore is never closed.
         let memory_permit = listener.request_budget.clone().acquire_many_owned(request_len as u32).await.ok();
-        self.fill_with_timeout(
-            LENGTH_PREFIX_BYTES + request_len,
-            BASE_READ_TIMEOUT + READ_TIMEOUT_PER_MIB * (request_len >> 20) as u32,
-        )
-        .await?;
         self.buffer.advance(LENGTH_PREFIX_BYTES);
-        Ok(Some(Frame { bytes: self.buffer.split_to(request_len).freeze(), memory_permit }))
+        let time_limit = BASE_READ_TIMEOUT + READ_TIMEOUT_PER_MIB * (request_len >> 20) as u32;
+        let bytes = if request_len < MIN_UNSHARED_REQUEST_BYTES {
+            self.fill_with_timeout(request_len, time_limit).await?;
+            self.buffer.split_to(request_len)
+        } else {
+            let read_result = timeout(time_limit, self.read_into_new_buffer(request_len)).await;
+            read_result.map_err(|_| ConnectionError::ReadTimeout(time_limit))??
+        };
+        Ok(Some(Frame { bytes: bytes.freeze(), memory_permit }))
+    }
+
+    /// Returns the next `len` bytes in a buffer that holds nothing else.
+    async fn read_into_new_buffer(&mut self, len: usize) -> Result<BytesMut, ConnectionError> {
+        let mut bytes = BytesMut::with_capacity(len);
+        let buffered_bytes = self.buffer.len().min(len);
+        bytes.put_slice(&self.buffer.split_to(buffered_bytes));
+        while bytes.len() < len {
+            let missing_bytes = len - bytes.len();
+            if self.reader.read_buf(&mut (&mut bytes).limit(missing_bytes)).await? == 0 {
+                return Err(ConnectionError::Io(std::io::ErrorKind::UnexpectedEof.into()));
+            }
+        }
+        Ok(bytes)
     }
 
     /// Reads until `bytes` are buffered. Returns `false` if the client closes the connection first.

@@ -3,7 +3,7 @@
 //! ApiVersions and SASL requests are answered here, because they precede authentication. All other requests go to a
 //! handler.
 
-use bytes::{Buf as _, BufMut as _, BytesMut, TryGetError};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut, TryGetError};
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::{
     ApiKey, RequestHeader, SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest,
@@ -20,6 +20,7 @@ use super::sasl::{SASL_MECHANISMS, SaslHandshake, TokenOutcome};
 use super::scram;
 use crate::backend::{Backend, Caller};
 use crate::dispatch::Request;
+use crate::produce_request::MAX_OVERHEAD_BYTES;
 use crate::session::Session;
 use crate::versions;
 
@@ -81,8 +82,14 @@ pub(super) fn step<B: Backend>(
         let rejection = versions::api_versions().with_error_code(ResponseError::UnsupportedVersion.code());
         return Ok(FrameAction::Respond(request.encode_response(&rejection)?));
     };
+    let frame_len = bytes.len();
     let header = RequestHeader::decode(&mut bytes, key.request_header_version(version));
     let client_id = header.map_err(|_| ConnectionError::MalformedRequest)?.client_id;
+    // A produced batch can take over the frame's buffer, so the buffer must have no other user and little other data.
+    let client_id = client_id.map(|client_id| StrBytes::from_string(client_id.to_string()));
+    if frame_len - bytes.len() > MAX_OVERHEAD_BYTES {
+        bytes = Bytes::copy_from_slice(&bytes);
+    }
     let mut request = Request { key, version, correlation_id, body: bytes };
     match key {
         ApiKey::ApiVersions => Ok(FrameAction::Respond(request.encode_response(&versions::api_versions())?)),

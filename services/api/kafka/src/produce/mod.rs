@@ -23,7 +23,6 @@ use kafka_protocol::messages::produce_response::{
 };
 use kafka_protocol::messages::{ProduceRequest, ProduceResponse};
 use kafka_protocol::protocol::StrBytes;
-use meridian_batch::BatchView;
 use meridian_types::{Clock as _, Lane, Offset, SystemClock};
 use meridian_wire::{ApiError, Reason};
 use tokio::task::coop::unconstrained;
@@ -196,12 +195,12 @@ async fn publish<C: Caller>(
     lane: Lane,
     batch: PublishRequest,
 ) -> Result<PublishResult, ProduceError> {
-    let (stream, bytes) = (batch.stream.clone(), batch.batch.clone());
+    let stream = batch.stream.clone();
     let error = match caller.publish(batch).await {
         Ok(publish_result) => return Ok(publish_result),
         Err(error) => error,
     };
-    let mut produce_error = ProduceError::new(to_kafka_error(&error, &bytes), error.message);
+    let mut produce_error = ProduceError::new(to_kafka_error(&error), error.message);
     if error.reason == Reason::ProducerExpired {
         // Report the partition's start offset, because the Java client needs that offset to continue under a new
         // producer epoch.
@@ -210,11 +209,10 @@ async fn publish<C: Caller>(
     Err(produce_error)
 }
 
-fn to_kafka_error(error: &ApiError, batch: &[u8]) -> ResponseError {
-    let is_corrupt = || BatchView::new(batch).is_ok_and(|batch| batch.crc() != batch.computed_crc());
+fn to_kafka_error(error: &ApiError) -> ResponseError {
     match error.reason {
         // The batch may have been corrupted in transit, so the client can retry.
-        Reason::BadBatch if is_corrupt() => ResponseError::CorruptMessage,
+        Reason::BadBatch if error.metadata.contains_key("computed_crc") => ResponseError::CorruptMessage,
         Reason::DurabilityUnavailable if error.metadata.contains_key("offset") => {
             ResponseError::NotEnoughReplicasAfterAppend
         }

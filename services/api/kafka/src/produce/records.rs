@@ -14,7 +14,10 @@ pub(super) fn split_batches(mut records: Bytes) -> Result<Vec<Bytes>, ProduceErr
     let mut batches = Vec::new();
     while !records.is_empty() || batches.is_empty() {
         let batch_length = first_batch_len(&records)?;
-        batches.push(records.split_to(batch_length));
+        let batch = records.split_to(batch_length);
+        // Give each of several batches its own buffer, because a cached batch would keep the others alive.
+        let is_only_batch = batches.is_empty() && records.is_empty();
+        batches.push(if is_only_batch { batch } else { Bytes::copy_from_slice(&batch) });
     }
     Ok(batches)
 }

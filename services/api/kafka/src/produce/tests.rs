@@ -262,9 +262,9 @@ async fn expired_producer_gets_log_start_offset() {
 #[test]
 fn too_few_regions_are_reported_as_too_few_replicas() {
     let durability_error = ApiError::new(Reason::DurabilityUnavailable, "");
-    assert_eq!(to_kafka_error(&durability_error, &[]), ResponseError::NotEnoughReplicas);
+    assert_eq!(to_kafka_error(&durability_error), ResponseError::NotEnoughReplicas);
     assert_eq!(
-        to_kafka_error(&durability_error.with("offset", 7), &[]),
+        to_kafka_error(&durability_error.with("offset", 7)),
         ResponseError::NotEnoughReplicasAfterAppend
     );
 }

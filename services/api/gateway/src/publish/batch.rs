@@ -500,6 +500,10 @@ pub fn batch_error(error: BatchError) -> ApiError {
             Reason::BatchTooLarge
         }
         BatchError::EventTooLarge { .. } => Reason::EventTooLarge,
+        // The Kafka listener recognises corruption by this detail.
+        BatchError::Crc { computed, .. } => {
+            return ApiError::new(Reason::BadBatch, error.to_string()).with("computed_crc", computed);
+        }
         _ => Reason::BadBatch,
     };
     ApiError::new(reason, error.to_string())

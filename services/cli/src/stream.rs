@@ -379,15 +379,19 @@ async fn list(args: List) -> Outcome {
         output::print_json(&rows)?;
         return Ok(Exit::Ok);
     }
-    let print_row = |name: &str, partitions: &str, time_limit: &str, size_limit: &str, id: &str| {
+    let has_restricted_stream = rows.iter().any(|row| !row.regions.is_empty());
+    let print_row = |[name, partitions, time_limit, size_limit, id, regions]: [&str; 6]| {
+        let regions = if has_restricted_stream { format!("  {regions}") } else { String::new() };
         output::print_line(format_args!(
-            "{name:<32} {partitions:>10} {time_limit:>12} {size_limit:>12} {id:>11}"
+            "{name:<32} {partitions:>10} {time_limit:>12} {size_limit:>12} {id:>11}{regions}"
         ))
     };
-    print_row("STREAM", "PARTITIONS", "RETENTION", "SIZE LIMIT", "ID")?;
+    print_row(["STREAM", "PARTITIONS", "RETENTION", "SIZE LIMIT", "ID", "REGIONS"])?;
     for row in rows {
         let (time_limit, size_limit) = row.retention_text();
-        print_row(&row.name, &row.partitions.to_string(), &time_limit, &size_limit, &row.id.to_string())?;
+        let (partitions, id) = (row.partitions.to_string(), row.id.to_string());
+        let regions = if row.regions.is_empty() { "all".to_owned() } else { regions::describe(&row.regions) };
+        print_row([row.name.as_str(), &partitions, &time_limit, &size_limit, &id, &regions])?;
     }
     Ok(Exit::Ok)
 }

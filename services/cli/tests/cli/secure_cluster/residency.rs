@@ -17,6 +17,8 @@ fn restrictions_are_shown_verified_and_restored() {
     assert!(run_err("stream create orders --regions mars").contains("the regions are: us, eu"));
     let created = run_ok("stream create orders --partitions 1 --regions eu --priority high");
     assert!(created.contains("regions:     eu\npriority:    high\n"), "{created}");
+    let listed = run_ok("stream list");
+    assert!(listed.contains(" ID  REGIONS\n") && listed.contains("  eu\n"), "{listed}");
     run_ok("tenant create shop --regions eu");
     assert!(run_ok("tenant list").contains("shop\teu\n"));
     assert!(run_err("tenant update default --regions eu").contains("already has streams"));

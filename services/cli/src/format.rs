@@ -20,6 +20,16 @@ pub struct Args {
 pub fn run(args: &Args) -> Outcome {
     let config = NodeConfig::load(&args.config).map_err(|error| Failure::bad_input(error.to_string()))?;
     reexec_as_owner(&config.data_dir());
+    // Only warn, because the region's founders may have been replaced and deleted from the file.
+    let region = &config.node.region;
+    if config.region_by_name(region).is_some()
+        && config.cluster.nodes.iter().all(|node| node.region != *region)
+    {
+        eprintln!(
+            "meridian: warning: cluster.regions lists region {region}, but cluster.nodes lists none of its nodes. If \
+             {region} is added to a running cluster, remove it from cluster.regions, or the node will not start"
+        );
+    }
     let identity =
         data_dir::format_data_dir(&config).map_err(|error| Failure::bad_input(error.to_string()))?;
     output::print_line(format_args!(

@@ -2,11 +2,14 @@
 
 mod restore;
 
+use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use meridian_connect::target::Target;
-use meridian_terminal::exit::{Exit, Outcome};
+use meridian_node::config::NodeConfig;
+use meridian_sdk::v1::AddNodeRequest;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::human;
 use meridian_topology::{region_add, region_list, region_remove};
 
@@ -44,10 +47,25 @@ pub struct SetReplication {
     target: Target,
 }
 
+/// Rejects a node that could not start before its region is added, because a region's name is never released.
+fn read_added_node_config(file: &Path) -> Result<(AddNodeRequest, Vec<String>), Failure> {
+    let config = NodeConfig::load(file).map_err(|error| Failure::bad_input(error.to_string()))?;
+    if config.region_by_name(&config.node.region).is_some() {
+        return Err(Failure::bad_input(format!(
+            "{} lists region {} in [cluster], which is only for the regions that the cluster was bootstrapped \
+             with. To add the region, remove it and its nodes from [cluster], and set node.advertise_peer and \
+             node.advertise_client",
+            file.display(),
+            config.node.region
+        )));
+    }
+    crate::node::request_from_config(file)
+}
+
 pub async fn run(command: Command) -> Outcome {
     let args = match command {
         Command::List(args) => return region_list::run(args).await,
-        Command::Add(args) => return region_add::run(args, crate::node::request_from_config).await,
+        Command::Add(args) => return region_add::run(args, read_added_node_config).await,
         Command::Remove(args) => return region_remove::run(args).await,
         Command::SetReplication(args) => args,
         Command::Restore(args) => return restore::run(args).await,

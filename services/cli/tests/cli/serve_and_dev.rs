@@ -206,6 +206,31 @@ fn dev_adds_a_region_whose_link_can_be_paused() {
 }
 
 #[test]
+fn added_region_must_not_be_listed_in_the_cluster_section() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = dir.path().join("node.toml");
+    let text = r#"
+        [node]
+        id = 2
+        region = "eu"
+        data = "data"
+        advertise_peer = "http://127.0.0.1:7502"
+        advertise_client = "http://127.0.0.1:7402"
+        [cluster]
+        uuid = "6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001"
+        regions = [{ id = 1, name = "us" }, { id = 2, name = "eu" }]
+        nodes = [{ id = 1, region = "us", peer = "http://127.0.0.1:7501", client = "http://127.0.0.1:7401" }]
+    "#;
+    std::fs::write(&config, text).unwrap();
+    let file = config.to_str().unwrap();
+    let output = run_meridian(&["format", "--config", file]);
+    let warning = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && warning.contains("remove it from cluster.regions"), "{warning}");
+    let error = run_expecting_rejection(&["region", "add", "eu", "--config", file]);
+    assert!(error.contains("lists region eu in [cluster]"), "{error}");
+}
+
+#[test]
 fn dev_stops_cleanly_when_stdin_closes() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(&dir.path().join("world"), &[]);

@@ -32,7 +32,9 @@ export function RegionCard({ region, overview, missed, nameOf }: RegionCardProps
   const atRiskHistory = bucketMaxima(history, overview.nowMs, BUCKET_COUNT, ({ atRiskEvents }) =>
     atRiskEvents === undefined ? undefined : Number(atRiskEvents),
   );
-  const knownAtRisk = atRiskHistory.filter((events) => events !== undefined);
+  // The history is sampled at intervals, so it may not have the current value yet.
+  const currentAtRisk = atRisk.summary === 'unknown' ? undefined : Number(region.atRisk?.events ?? 0n);
+  const knownAtRisk = [...atRiskHistory, currentAtRisk].filter((events) => events !== undefined);
   // A disk that fills within a day is flagged on its node's chip instead.
   const full = firstToFill(region.nodes);
   return (

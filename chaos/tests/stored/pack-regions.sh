@@ -111,18 +111,9 @@ record . consume urgent --until-latest --region sa
 record . consume sales --tenant shop --until-latest --region sa
 record . invoice replay INV-000001
 
-# `dev add-region` may fall back to any free ports. Register fixed ones, outside the range of the tests' nodes: the catalog keeps them.
-for id in 4 5; do
-    node=$(jq -c ".nodes[] | select(.id == $id)" "$data/dev.json")
-    config=$data/$(jq -r .name <<<"$node")/node.toml
-    port=$((35000 + id - 1))
-    for listener in client_port peer_port admin_port; do
-        sed -i "s/:$(jq ".$listener" <<<"$node")\"/:$port\"/" "$config"
-        edit_dev_config "(.nodes[] | select(.id == $id)).$listener = $port"
-        port=$((port + 100))
-    done
-    meridian node add --config "$config"
-done
+# The catalog keeps the nodes' ports, so they must be outside the range of the tests' nodes.
+jq -e 'all(.nodes[]; .client_port >= 35000 and .client_port < 35005)' "$data/dev.json" >/dev/null ||
+    { echo 'dev add-region fell back to other ports: free 35003 to 35304, and try again' >&2; exit 1; }
 kill "$dev"
 wait "$dev" || true
 dev=''

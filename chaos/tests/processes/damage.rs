@@ -133,6 +133,30 @@ fn publish_numbered_events(cluster: &TestCluster, first_number: u64) {
 }
 
 #[test]
+fn repair_counts_against_the_link_limit_and_ignores_a_pause() {
+    const EVENT_BYTES: u64 = 100 * 1024;
+    let setup = ClusterSetup { regions: &["us", "eu"], wan_rtts: "us-eu=10ms", edit_settings: None };
+    let cluster = TestCluster::start(setup);
+    cluster.create_stream(STREAM, 1);
+    // The event exceeds both the repair's credit and what the limit allows in a second.
+    let _ = cluster.run_cli(&["link", "set", "us", "eu", "--limit", "64KiB", "--yes"]).assert_success();
+    let padding = "x".repeat(EVENT_BYTES as usize);
+    let line = format!(r#"[{},"{padding}"]"#, event_line(DAMAGED_EVENT_NUMBER));
+    cluster.publish("us", STREAM, &[line], &["--codec", "none"]);
+    cluster.wait_converged(STREAM, TIMEOUT);
+    let _ = cluster.run_cli(&["link", "pause", "us", "eu", "--yes"]).assert_success();
+
+    flip_bit(&event_location(&cluster, "eu", DAMAGED_EVENT_NUMBER));
+    assert!(!cluster.verify(STREAM).1.agree);
+    assert_eq!(wait_repaired(&cluster, "eu"), 1);
+    wait_until("the link has counted the event and its repair", TIMEOUT, || {
+        let received_bytes = read_node_metric(&cluster, "eu", r#"link_received_bytes_total{source="us"}"#);
+        if received_bytes >= 2 * EVENT_BYTES { Ok(()) } else { Err(format!("{received_bytes} bytes")) }
+    });
+    assert_eq!(cluster.wait_converged(STREAM, TIMEOUT).events, 1);
+}
+
+#[test]
 fn verify_locates_damage_and_another_region_repairs_it() {
     let mut cluster = TestCluster::start(ClusterSetup::default());
     cluster.create_stream(STREAM, 1);

@@ -48,6 +48,7 @@ CHAOS_TESTS = "(binary_id(meridian-chaos::processes) | binary_id(meridian-chaos-
 SIMULATION_TESTS = "binary_id(meridian-sim::histories)"
 # Each of these tests takes more than half a minute. Only the slow suites run them.
 LONG_TEST_PREFIXES = (
+    "damage::repair_counts_against_the_link_limit_and_ignores_a_pause",
     "damage::verify_locates_damage_and_another_region_repairs_it",
     "elastic::",
     "flights::",

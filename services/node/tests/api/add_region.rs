@@ -9,7 +9,7 @@ use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest, va
 use crate::support::*;
 
 /// Reads partition 0 until `count` values have arrived, and returns them sorted.
-async fn read_values(reader: &mut SubscriptionReader, count: usize) -> Vec<String> {
+pub async fn read_values(reader: &mut SubscriptionReader, count: usize) -> Vec<String> {
     let mut values = Vec::new();
     while values.len() < count {
         match reader.next().await.unwrap() {

@@ -23,7 +23,7 @@ pub fn read_client(node: &TestNode) -> ReadServiceClient<Channel> {
 
 /// Builds the header of a peer read call. The node is both the sender and the target, because it is alone in its
 /// region.
-async fn valid_read_call(node: &TestNode) -> v1::ReadCall {
+pub async fn valid_read_call(node: &TestNode) -> v1::ReadCall {
     let topology = node.cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap().into_inner();
     let from = v1::Hello {
         cluster_uuid: topology.cluster_uuid.clone(),

@@ -17,7 +17,7 @@ use meridian_wire::{Reason, v1};
 use crate::access::{client_with_key, create_service_account, read_owner_key};
 use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
 use crate::kafka_groups::connect;
-use crate::peer_reads::read_client;
+use crate::peer_reads::{read_client, valid_read_call};
 use crate::support::*;
 
 fn names(regions: &[&str]) -> Vec<String> {
@@ -112,18 +112,7 @@ async fn source_sends_nothing_to_a_node_of_an_excluded_region() {
     let (us, eu) = (&nodes[0], &nodes[1]);
     let stream = create_orders(&[client(eu)], stored_in(&["eu"])).await;
     publish(&client(eu), 1).await;
-    let topology = us.cluster().get_topology(v1::GetTopologyRequest {}).await.unwrap().into_inner();
-    let from = v1::Hello {
-        cluster_uuid: topology.cluster_uuid,
-        min_version: 1,
-        max_version: 1,
-        region: "us".to_owned(),
-        node: 1,
-        disk_uuid: topology.nodes[0].disk_uuid.clone(),
-        boot: 1,
-        incarnation: 1,
-    };
-    let call = Some(v1::ReadCall { from: Some(from), to_node: 2 });
+    let call = Some(v1::ReadCall { to_node: 2, ..valid_read_call(us).await });
     let (origin, stream_id) = (Origin::first(RegionId(2)), stream.id);
     let lane = Some(Lane { stream: StreamId(stream_id), partition: Partition(0), origin }.into());
     let shard = ShardId { origin, no: ShardNo(stream.shards.unwrap().first.try_into().unwrap()) };

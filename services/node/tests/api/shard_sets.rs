@@ -1,10 +1,10 @@
 //! Tests of streams on shard sets: use right after creation, restarts, changes of regions, retirement and more shards.
 
 use meridian_wire::v1::stream_region::State;
-use meridian_wire::v1::subscribe_response::Response;
 use meridian_wire::{ApiError, Reason, v1};
 
-use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest, values_by_partition};
+use crate::add_region::read_values;
+use crate::subscribe::{AMPLE_CREDIT_BYTES, SubscriptionReader, from_earliest};
 use crate::support::*;
 
 const STREAM: &str = "orders";
@@ -51,18 +51,7 @@ async fn publish(node: &TestNode, stream: &str, value: &str) {
 /// Reads partition 0 until `count` values have arrived, and returns them sorted.
 async fn read(node: &TestNode, stream: &str, count: usize) -> Vec<String> {
     let mut reader = SubscriptionReader::open(node, stream, from_earliest(), AMPLE_CREDIT_BYTES).await;
-    let mut values = Vec::new();
-    while values.len() < count {
-        match reader.next().await.unwrap() {
-            Response::Batch(batch) => {
-                values.extend(values_by_partition(&[batch]).remove(&0).unwrap_or_default())
-            }
-            Response::Gap(gap) => panic!("{gap:?}"),
-            _ => {}
-        }
-    }
-    values.sort();
-    values
+    read_values(&mut reader, count).await
 }
 
 async fn state_of(node: &TestNode, region: &str) -> Option<State> {

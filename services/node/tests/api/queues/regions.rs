@@ -15,6 +15,18 @@ async fn start_with_leased_job() -> (TestNode, TestNode, v1::LeasedEvent) {
     (us, eu, leased_job)
 }
 
+/// Starts two regions with a global queue that is active in us and has one pending job.
+async fn start_with_global_queue() -> (TestNode, TestNode) {
+    let (us, eu, leased_job) = start_with_leased_job().await;
+    let scope = v1::GroupScope::Global.into();
+    let (stream, queue) = (Some(stream_ref("jobs")), "billing".into());
+    let update_request = v1::UpdateGroupRequest { stream, group: queue, scope, ..Default::default() };
+    group_client(&us).update_group(update_request).await.unwrap();
+    settle_event(queue_client(&us), &leased_job, Outcome::Done(true)).await.unwrap();
+    us.publish_values("jobs", 0, &["new"]).await;
+    (us, eu)
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn other_region_rejects_regional_queue_worker() {
     let (us, eu, _) = start_with_leased_job().await;
@@ -83,13 +95,7 @@ async fn promoted_queue_fails_over() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn former_active_region_stops_exporting_metrics() {
-    let (us, eu, leased_job) = start_with_leased_job().await;
-    let scope = v1::GroupScope::Global.into();
-    let (stream, queue) = (Some(stream_ref("jobs")), "billing".into());
-    let update_request = v1::UpdateGroupRequest { stream, group: queue, scope, ..Default::default() };
-    group_client(&us).update_group(update_request).await.unwrap();
-    settle_event(queue_client(&us), &leased_job, Outcome::Done(true)).await.unwrap();
-    us.publish_values("jobs", 0, &["new"]).await;
+    let (us, eu) = start_with_global_queue().await;
     let lag_metric = r#"meridian_group_lag_events{stream="jobs",group="billing"}"#;
     wait_until("us exports the lag", async || us.read_metric(lag_metric).await == 1).await;
 
@@ -105,13 +111,7 @@ async fn former_active_region_stops_exporting_metrics() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn added_region_takes_over_only_once_it_is_active() {
-    let (us, _eu, leased_job) = start_with_leased_job().await;
-    let scope = v1::GroupScope::Global.into();
-    let (stream, queue) = (Some(stream_ref("jobs")), "billing".into());
-    let update_request = v1::UpdateGroupRequest { stream, group: queue, scope, ..Default::default() };
-    group_client(&us).update_group(update_request).await.unwrap();
-    settle_event(queue_client(&us), &leased_job, Outcome::Done(true)).await.unwrap();
-    us.publish_values("jobs", 0, &["new"]).await;
+    let (us, _eu) = start_with_global_queue().await;
 
     // The paused link from eu keeps ap joining, although ap gets the queue from us.
     let set_paused = async |paused| {

@@ -223,10 +223,14 @@ pub async fn plan_restore(
         }
     }
     filter_manifest(&mut manifest, options, location.name())?;
+    // A dead-letter stream is created after the stream whose regions it follows.
+    manifest.streams.sort_by_cached_key(|entry| {
+        entry.settings().is_ok_and(|settings| !settings.dead_letters_of.is_empty())
+    });
     let regions =
         Box::pin(RestoreRegions::read(client, &topology, &manifest.tenant_regions, idle_timeout)).await?;
     let stored_packs = archive.list_packs().await?;
-    let mut streams = Vec::with_capacity(manifest.streams.len());
+    let mut streams: Vec<StreamPlan> = Vec::with_capacity(manifest.streams.len());
     let mut progress = BackupProgress { total_streams: manifest.streams.len(), ..BackupProgress::default() };
     let mut dead_letter_streams = BTreeSet::new();
     for stream_entry in &manifest.streams {
@@ -257,10 +261,32 @@ pub async fn plan_restore(
             BackupError::Damaged(format!("cannot read the settings of {}: {reason}", stream_entry.name))
         })?;
         let (tenant, event_count) = (stream_entry.tenant.clone(), stream_entry.events());
+        let source_name = settings.dead_letters_of.clone();
+        let mut source_settings = None;
+        if state == StreamState::New && !source_name.is_empty() {
+            source_settings = Box::pin(find_settings(&client, &source_name)).await?;
+            let is_source = |plan: &StreamPlan| plan.tenant == tenant && plan.name == source_name;
+            if source_settings.is_none() && !streams.iter().any(is_source) {
+                settings.dead_letters_of.clear();
+                if options.new_stream_name.is_none() {
+                    state = StreamState::Conflict(format!(
+                        "the stream follows the regions of stream {source_name}, which does not exist; restore \
+                         {source_name} first"
+                    ));
+                }
+            }
+        }
         if matches!(state, StreamState::New | StreamState::Empty | StreamState::Partial(_))
-            && let Err(reason) = regions.place_stream(&tenant, &mut settings, existing_settings.as_ref())
+            && let Err(reason) = regions.place_stream(
+                &tenant,
+                &mut settings,
+                existing_settings.as_ref().or(source_settings.as_ref()),
+            )
         {
             state = StreamState::Conflict(reason);
+        }
+        if let Some(source) = source_settings {
+            (settings.regions, settings.priority) = (source.regions, source.priority);
         }
         if state == StreamState::New
             && let Err(reason) = regions.check_min_regions(&tenant, &settings)
@@ -302,6 +328,14 @@ pub async fn plan_restore(
         archive,
         manifest,
     })
+}
+
+/// Returns the settings of a stream in the cluster, or `None` if there is no such stream.
+async fn find_settings(client: &Client, stream: &str) -> Result<Option<v1::StreamSettings>, BackupError> {
+    match client.admin().get_stream(stream).await.map_err(BackupError::from) {
+        Err(error) if error.is_not_found() => Ok(None),
+        result => Ok(result?.settings),
+    }
 }
 
 /// Removes the entries that `options` does not select.
@@ -603,6 +637,13 @@ async fn publish_missing_events(
         ))));
     }
     if stream.state == StreamState::New {
+        let source = &stream.settings.dead_letters_of;
+        if !source.is_empty() && Box::pin(find_settings(client, source)).await?.is_none() {
+            return Ok(Some(StreamFailure::Damaged(format!(
+                "the stream follows the regions of stream {source}, which was not restored; restore {source} \
+                 first, or restore this stream under another name with --stream and --as"
+            ))));
+        }
         // Create the stream without retention limits, which could delete the restored events immediately. The operator
         // sets the limits afterwards.
         let settings = v1::StreamSettings {

@@ -61,6 +61,7 @@ var exclusions = map[string]string{
 	"BillingService.CheckInvoice":      "A verification: `meridian invoice replay`.",
 	"BillingService.ListLineFrames":    "A verification: `meridian invoice explain`.",
 	"BillingService.GetReconciliation": "A verification: `meridian billing reconcile`.",
+	"StreamSettings.dead_letters_of":   "Only a queue, or a restore from a backup, sets it.",
 	"Organisation.id":                  "The catalog assigns it, and nothing is configured by it.",
 	"Organisation.version":             "The catalog assigns it; the provider uses it for conditional updates.",
 	"Organisation.created_at_ms":       "The catalog assigns it.",

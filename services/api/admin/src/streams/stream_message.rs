@@ -1,6 +1,6 @@
 //! Converts a catalog row to the API's `Stream` message.
 
-use meridian_metadata::catalog::{Catalog, StreamRow};
+use meridian_metadata::catalog::{Catalog, SetUsers, StreamRow};
 use meridian_reads::residency::first_shard;
 use meridian_types::ShardRange;
 use meridian_types::limits::message_bytes;
@@ -15,10 +15,11 @@ pub(crate) fn stream_to_wire(catalog: &Catalog, tenant: &str, row: &StreamRow) -
         CleanupPolicy { delete: false, .. } => v1::CleanupPolicy::Compact,
         _ => v1::CleanupPolicy::CompactDelete,
     };
+    let dead_letters_of = followed_stream(catalog, row).map(|row| row.name.to_string()).unwrap_or_default();
     v1::Stream {
         id: row.id.0,
         name: Some(v1::StreamRef { tenant: tenant.to_owned(), stream: row.name.to_string() }),
-        settings: Some(settings.into()),
+        settings: Some(v1::StreamSettings { dead_letters_of, ..settings.into() }),
         created_at_ms: row.created_at.0,
         version: row.version,
         effective_max_message_bytes: message_bytes(&settings.labels).map(|bytes| bytes as u64),
@@ -28,6 +29,13 @@ pub(crate) fn stream_to_wire(catalog: &Catalog, tenant: &str, row: &StreamRow) -
             .map(|shards| v1::ShardRange { first: shards.first.into(), count: shards.count.into() }),
         regions: regions_to_wire(catalog, row.shards),
     }
+}
+
+/// Returns the stream whose regions and priority `row` follows.
+fn followed_stream<'a>(catalog: &'a Catalog, row: &StreamRow) -> Option<&'a StreamRow> {
+    let SetUsers::Streams(ids) = &catalog.set_of(row)?.users else { return None };
+    let first = ids.iter().find_map(|id| catalog.stream(*id))?;
+    (first.id != row.id).then_some(&**first)
 }
 
 /// Returns the state of each region of a stream's or tenant's shards. Empty if all regions store them.

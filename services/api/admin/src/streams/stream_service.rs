@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use meridian_access::Resource;
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{Change, CreateStream, NodeRow, Outcome, StreamSettings, UpdateStream};
+use meridian_metadata::catalog::{
+    Change, CreateStream, NodeRow, Outcome, ShardSetChange, StreamRow, StreamSettings, UpdateStream,
+};
 use meridian_types::limits::{EVENT_BYTES, event_bytes};
 use meridian_types::{NodeId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
@@ -60,11 +62,45 @@ impl StreamApi {
         Ok(settings)
     }
 
+    /// Checks that a new stream with these settings can be stored in the regions of `source`.
+    fn check_can_follow(
+        &self,
+        name: &StreamName,
+        settings: &StreamSettings,
+        source: &StreamRow,
+    ) -> Result<(), ApiError> {
+        let remedy = if !settings.regions.is_empty() && settings.regions != source.settings.regions {
+            "leave `regions` unset"
+        } else if settings.min_regions as usize > self.0.catalog().state().regions_of(source).len() {
+            "lower `min_regions` to their number"
+        } else {
+            return Ok(());
+        };
+        let message = format!("stream {name} must have the regions of stream {}: {remedy}", source.name);
+        Err(ApiError::new(Reason::InvalidArgument, message))
+    }
+
     async fn create(&self, request: v1::CreateStreamRequest) -> Result<v1::CreateStreamResponse, ApiError> {
         let (principal, name) = self.0.gateway().authorize_stream(request.stream.as_ref())?;
         let deadline = propagation_deadline(request.timeout_ms);
+        let source_name = request.settings.as_ref().map(|settings| settings.dead_letters_of.clone());
+        let mut source = None;
+        if let Some(stream) = source_name.filter(|name| !name.is_empty()) {
+            let reference = v1::StreamRef { stream, ..request.stream.unwrap_or_default() };
+            source = Some(self.0.gateway().stream(Some(&reference)).await?.1);
+        }
         let settings = self.prepare_settings(request.settings).await?;
-        let change = Change::CreateStream(CreateStream { tenant: principal.tenant, name, settings });
+        if let Some(source) = &source {
+            self.check_can_follow(&name, &settings, source)?;
+        }
+        let change = match source.filter(|source| source.shards.is_some()) {
+            Some(source) => Change::ShardSets(ShardSetChange::CreateDeadLetterStream {
+                source: source.id,
+                name,
+                settings,
+            }),
+            None => Change::CreateStream(CreateStream { tenant: principal.tenant, name, settings }),
+        };
         let (outcome, unconfirmed_node_ids) =
             self.0.gateway().commit_change_with_limits(change, CATALOG_PROPOSE_TIMEOUT, deadline).await?;
         match outcome {

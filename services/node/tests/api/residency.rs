@@ -167,6 +167,15 @@ async fn dead_letters_stay_in_the_regions_of_their_stream() {
     }
     wait_for_event(&eu, "orders.jobs.dead").await;
     assert_restricted_to(us.latest("orders.jobs.dead").await, &["eu"]);
+
+    // The settings of a dead-letter stream create another one that follows the same stream.
+    let dead_letters = eu.admin().get_stream("orders.jobs.dead").await.unwrap();
+    let settings = dead_letters.settings.unwrap();
+    assert_eq!(settings.dead_letters_of, "orders");
+    let elsewhere = v1::StreamSettings { regions: stored_in(&["us"]).regions, ..settings.clone() };
+    let error = eu.admin().create_stream("copy", elsewhere).await.unwrap_err();
+    assert!(error.to_string().contains("must have the regions of stream orders"), "{error}");
+    assert_eq!(eu.admin().create_stream("copy", settings).await.unwrap().0.shards, dead_letters.shards);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

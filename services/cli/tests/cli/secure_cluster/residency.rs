@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::groups::wait_until;
 use super::{DevCluster, TestUser};
 
 #[test]
@@ -31,18 +32,29 @@ fn restrictions_are_shown_verified_and_restored() {
     run_ok("stream explain orders");
     run_ok("group list --tenant shop");
 
+    // The dead-letter stream's name sorts before that of its queue's stream.
+    run_ok("queue create orders mails --dead-letters failures --region eu");
+    std::fs::write(user.0.path().join("reject.sh"), "cat > /dev/null; exit 65").unwrap();
+    user.run_ok(&format!("{} -- sh reject.sh", on_cluster("queue work orders mails --limit 1 --region eu")));
+    wait_until("the dead-letter stream exists", || {
+        user.run(&on_cluster("stream get failures --region eu")).status.success()
+    });
+    run_ok("consume failures --limit 1 --region eu");
+
     let us_backup = run_json("backup create us-backups --region us --json");
     assert_eq!(us_backup["events"], 0);
     assert!(
         us_backup["lacking"].to_string().contains("shop/carts: the stream is restricted to eu"),
         "{us_backup}"
     );
-    assert_eq!(run_json("backup create eu-backups --region eu --json")["events"], 2);
+    assert_eq!(run_json("backup create eu-backups --region eu --json")["events"], 3);
+    run_ok("stream delete failures --yes");
     run_ok("stream delete orders --yes");
     run_ok("stream delete carts --tenant shop --region eu --yes");
     run_ok("tenant delete shop");
     assert!(run_err("backup restore eu-backups --region us").contains("restricted to eu"));
-    assert_eq!(run_json("backup restore eu-backups --region eu --json")["published"], 2);
+    assert!(run_err("backup restore eu-backups --stream failures --region eu").contains("restore orders first"));
+    assert_eq!(run_json("backup restore eu-backups --region eu --json")["published"], 3);
     for line in ["stream get orders --region eu --json", "stream get carts --tenant shop --region eu --json"]
     {
         assert_eq!(run_json(line)["regions"], json!({ "eu": "active" }), "{line}");
@@ -53,6 +65,7 @@ fn restrictions_are_shown_verified_and_restored() {
     assert_eq!(report["excluded_regions"], json!([{ "region": "us", "status": "empty" }]));
     let widened = run_json("stream update orders --regions us,eu --region eu --wait --json");
     assert_eq!(widened["regions"], json!({ "us": "active", "eu": "active" }));
+    assert_eq!(run_json("stream get failures --region eu --json")["regions"], widened["regions"]);
     assert!(run_ok("verify orders --wait 30s").contains("byte-identical in 2 regions"));
 
     for (line, expects_note) in [

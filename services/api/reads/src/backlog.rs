@@ -12,6 +12,7 @@ use meridian_wire::{ApiError, v1};
 use crate::local_replicas::run_blocking;
 use crate::loss::{MissingFrames, potential_loss};
 use crate::reads::Reads;
+use crate::skipped_history::ShardCopy;
 
 /// The size of each read in the search for a shard's next event.
 const SEARCH_READ_BYTES: usize = 16 * 1024;
@@ -54,17 +55,31 @@ pub fn compute_risk_report(reads: &Reads, shards: &[ShardId]) -> RiskReport {
         let local_totals = shard.progress().totals;
         let reported_marks = reads.durable_marks().for_shard(shard.id);
         let mut region_marks: Vec<Option<DurableMark>> = Vec::new();
+        let mut copies = Vec::new();
         for (index, row) in mirrors {
             let mark = reported_marks.iter().find(|(region, _)| *region == row.name).map(|(_, mark)| *mark);
             region_marks.push(mark);
+            copies.push(ShardCopy {
+                history_start: row.history_start(),
+                durable_seq: mark.unwrap_or_default().seq,
+            });
             let missing_frames = MissingFrames::after_mark(mark.unwrap_or_default(), local_totals);
             // A non-zero backlog is only an upper bound, because the other region may have received more through a
             // third region.
             is_backlog_known[index] &= missing_frames.totals.events == 0;
             add_missing_frames(&mut region_backlogs[index], &missing_frames, &event_ages);
         }
-        match potential_loss(local_totals, event_ages.frame_ages.initial_end_seq(), &region_marks) {
-            Some(missing_frames) => {
+        // A region that has not reported may have the events that the others skipped.
+        let skipped = reads.skipped_history().count(&event_ages.reader, &catalog, &shard, &copies).ok();
+        let skipped =
+            skipped.filter(|skipped| skipped.events == 0 || region_marks.iter().all(Option::is_some));
+        match potential_loss(local_totals, event_ages.frame_ages.initial_end_seq(), &region_marks)
+            .zip(skipped)
+        {
+            Some((missing_frames, skipped)) => {
+                at_risk.events += skipped.events;
+                at_risk.skipped_events += skipped.events;
+                at_risk.bytes += skipped.payload_bytes;
                 let mut potential_loss_backlog = v1::Backlog::default();
                 add_missing_frames(&mut potential_loss_backlog, &missing_frames, &event_ages);
                 add_data_at_risk(&mut at_risk, &risk_from_backlog(potential_loss_backlog));
@@ -133,7 +148,7 @@ pub fn add_backlog(total: &mut v1::Backlog, part: &v1::Backlog) {
 
 pub fn risk_from_backlog(potential_loss_backlog: v1::Backlog) -> v1::AtRisk {
     let v1::Backlog { events, bytes, oldest_ms, age_unknown } = potential_loss_backlog;
-    v1::AtRisk { events, bytes, oldest_ms, age_unknown, unknown_shards: 0 }
+    v1::AtRisk { events, bytes, oldest_ms, age_unknown, ..v1::AtRisk::default() }
 }
 
 pub fn add_data_at_risk(total: &mut v1::AtRisk, part: &v1::AtRisk) {
@@ -142,4 +157,5 @@ pub fn add_data_at_risk(total: &mut v1::AtRisk, part: &v1::AtRisk) {
     total.oldest_ms = total.oldest_ms.max(part.oldest_ms);
     total.age_unknown |= part.age_unknown;
     total.unknown_shards += part.unknown_shards;
+    total.skipped_events += part.skipped_events;
 }

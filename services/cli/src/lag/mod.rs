@@ -200,6 +200,7 @@ fn describe_risk(risk: &RiskRow) -> String {
         0 => "unknown".to_owned(),
         events => {
             let oldest_age_text = match risk.seconds {
+                _ if events == risk.skipped_events => "none waiting to be mirrored".to_owned(),
                 Some(seconds) => format!("oldest published {} ago", format_age(seconds)),
                 None => "age unknown".to_owned(),
             };
@@ -212,7 +213,11 @@ fn describe_risk(risk: &RiskRow) -> String {
             "; no figures for {shards} of its shards (unreachable, or not yet reported by other regions)"
         ),
     };
-    format!("data at risk (RPO) in {region}: {risk_summary}{unknown_note}")
+    let skipped_note = match risk.skipped_events {
+        0 => String::new(),
+        events => format!("; the other regions skipped {} because of --from", human::events(events)),
+    };
+    format!("data at risk (RPO) in {region}: {risk_summary}{skipped_note}{unknown_note}")
 }
 
 fn format_age(seconds: f64) -> String {
@@ -232,6 +237,7 @@ mod tests {
                 state: is_complete,
                 events,
                 bytes: 70,
+                skipped_events: 0,
                 seconds,
                 unknown_shards,
             })
@@ -242,6 +248,7 @@ mod tests {
             state: true.into(),
             events,
             bytes: 0,
+            skipped_events: 0,
             seconds: None,
             unknown_shards: 0,
         };

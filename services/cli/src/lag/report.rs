@@ -71,7 +71,9 @@ pub(super) struct RiskRow {
     /// Number of events known to be stored in no other region.
     pub events: u64,
     pub bytes: u64,
-    /// Age of the oldest event at risk, in seconds. `None` if unknown.
+    /// The part of `events` that the other regions skipped, because they were added with `--from`.
+    pub skipped_events: u64,
+    /// Age of the oldest other event at risk, in seconds. `None` if unknown.
     pub seconds: Option<f64>,
     /// Number of shards whose data at risk is unknown and not included.
     pub unknown_shards: u32,
@@ -123,6 +125,7 @@ fn data_at_risk_row(region: &str, risk: &AtRisk) -> RiskRow {
         state: (risk.unknown_shards == 0).into(),
         events: risk.events,
         bytes: risk.bytes,
+        skipped_events: risk.skipped_events,
         seconds: age_seconds(risk.oldest_ms, risk.age_unknown),
         unknown_shards: risk.unknown_shards,
     }

@@ -109,13 +109,15 @@ fn format_region_risk(region: &WorldRegion) -> StyledLine {
 
 /// Formats the number, size and age of the events at risk.
 fn format_at_risk(at_risk: &AtRisk) -> StyledLine {
-    let AtRisk { events, bytes, oldest_ms, unknown_shards, age_unknown } = *at_risk;
+    let AtRisk { events, bytes, oldest_ms, unknown_shards, age_unknown, skipped_events } = *at_risk;
     StyledLine::styled(
         Tone::Warning,
         match (events, unknown_shards) {
             (0, 0) => return StyledLine::plain("0 events"),
             (0, _) => "unknown".to_owned(),
-            _ if age_unknown => format!("{}, {}", human::events(events), human::bytes(bytes)),
+            _ if age_unknown || events == skipped_events => {
+                format!("{}, {}", human::events(events), human::bytes(bytes))
+            }
             _ => format!(
                 "{}, {}, {} old",
                 human::events(events),
@@ -279,7 +281,7 @@ mod tests {
                 bytes: (999 << 30) + (900 << 20),
                 oldest_ms: 7_100_000,
                 unknown_shards: 1_024,
-                age_unknown: false,
+                ..AtRisk::default()
             }),
             published: Some(Rate { events: 238_000.0, bytes: 999.9 * 1_048_576.0 }),
             nodes: vec![WorldNode { node: Some(node), usage: Some(usage) }],
@@ -365,7 +367,7 @@ mod tests {
         let eu = &mut overview.regions[1];
         (eu.unreachable, eu.age_ms) = ("node 2: refused".into(), Some(65_000));
         eu.at_risk =
-            Some(AtRisk { events: 7, bytes: 70, oldest_ms: 2_000, unknown_shards: 3, age_unknown: false });
+            Some(AtRisk { events: 7, bytes: 70, oldest_ms: 2_000, unknown_shards: 3, ..AtRisk::default() });
         (overview.links[0].state, overview.links[0].age_ms) = (State::Unreachable.into(), 65_000);
         overview.links[1].link.as_mut().unwrap().known = Some(false);
         overview.links[1].rate = None;

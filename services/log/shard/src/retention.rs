@@ -58,7 +58,7 @@ impl LaneRetention {
         }
         if let Some(max_age) = self.max_age {
             let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
-            let expired_end_offset = start_for_age_limit(
+            let expired_end_offset = first_offset_after(
                 reader,
                 lane,
                 state,
@@ -108,7 +108,10 @@ fn start_for_size_limit(
 
 /// Returns the offset of the first frame received after `cutoff`. Uses binary search, because time never decreases
 /// within a lane.
-fn start_for_age_limit(
+///
+/// # Errors
+/// Fails if the index or a frame header cannot be read.
+pub fn first_offset_after(
     reader: &Reader,
     lane: Lane,
     state: &LaneState,

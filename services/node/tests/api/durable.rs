@@ -125,7 +125,7 @@ async fn stream_min_regions_overrides_publisher() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn await_durable_ignores_region_that_skipped_the_event() {
+async fn region_is_no_copy_of_the_events_that_it_skipped() {
     let us = TestNode::start().await;
     us.create_stream("a", 1).await;
     let one_event = || publish_request("a", vec![event_with_value("x")]);
@@ -141,4 +141,20 @@ async fn await_durable_ignores_region_that_skipped_the_event() {
     assert_eq!(stored_and_missing_regions(&position), (vec!["us", "eu"], 0));
     let position = await_durable(&us, &skipped, SHORT_DEADLINE_MS).await.unwrap();
     assert_eq!(stored_and_missing_regions(&position), (vec!["us"], 1));
+
+    wait_until("only the skipped event is at risk", async || {
+        let lag = us.cluster().get_lag(v1::GetLagRequest::default()).await.unwrap().into_inner();
+        lag.at_risk.is_some_and(|risk| (risk.events, risk.skipped_events, risk.unknown_shards) == (1, 1, 0))
+    })
+    .await;
+    wait_until("a forced removal of us would lose it", async || {
+        let request = v1::GetRegionRemovalRequest { name: "us".into(), preview_force: true };
+        let preview = us.topology().get_region_removal(request).await.unwrap().into_inner();
+        let lanes = preview.losses.unwrap_or_default().lanes.into_iter().filter(|lane| lane.stream == "a");
+        lanes.map(|lane| (lane.first_offset, lane.end_offset, lane.events)).eq([(0, Some(1), 1)])
+    })
+    .await;
+    let removal = v1::RemoveRegionRequest { name: "us".into(), ..Default::default() };
+    let error = api_error(us.topology().remove_region(removal).await.unwrap_err());
+    assert!(error.message.contains("--discard-history"), "{error}");
 }

@@ -213,7 +213,7 @@ fn print_losses(name: &str, losses: &v1::RemovalLosses, estimate: Option<u64>) -
     }
     let stream_of = |lane: &v1::LaneLoss| format!("{}/{}", lane.tenant, lane.stream);
     let mut lost_streams: BTreeSet<String> = losses.lanes.iter().map(stream_of).collect();
-    for lane in losses.lanes.iter().filter(|lane| lane.first_offset > 0) {
+    for lane in losses.lanes.iter().filter(|lane| lane.first_offset > 0 || lane.end_offset.is_some()) {
         lost_streams.remove(&stream_of(lane));
     }
     if !lost_streams.is_empty() {
@@ -236,9 +236,12 @@ fn print_losses(name: &str, losses: &v1::RemovalLosses, estimate: Option<u64>) -
             format!("{}/{}", lane.tenant, lane.stream),
             lane.origin.clone(),
             lane.partition.to_string(),
-            lane.first_offset.to_string(),
+            match lane.end_offset {
+                Some(end) => format!("{} to {}", lane.first_offset, end.saturating_sub(1)),
+                None => lane.first_offset.to_string(),
+            },
             if is_exact { events } else { format!("{events} or more") },
-            if lane.first_offset == 0 {
+            if lane.last_surviving_ms == 0 {
                 String::new()
             } else {
                 timestamp::format_utc(lane.last_surviving_ms)
@@ -272,6 +275,7 @@ fn print_json(name: &str, removal: &v1::RegionRemoval, estimate: Option<u64>) ->
             "origin": lane.origin,
             "partition": lane.partition,
             "first_offset": lane.first_offset,
+            "end_offset": lane.end_offset,
             "events": lane.events,
             "last_surviving_ms": lane.last_surviving_ms,
         })

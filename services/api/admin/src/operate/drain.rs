@@ -128,10 +128,15 @@ pub(crate) async fn local_log_ends(
     });
     let lanes = lanes
         .into_iter()
-        // Nothing fetches the copy on a node that has left the shard's replica set.
-        .filter(|(_, row)| is_stored(row.shard) && !admin.is_placed_elsewhere(row.shard))
+        .filter(|(_, row)| is_stored(row.shard))
         .filter(|(lane, row)| Some(lane.origin.region) == lanes_of || state.shard_has_ended(row.shard))
-        .map(|(lane, row)| v1::LaneLogEnd { lane: Some(lane.into()), end: row.end.0, hlc: row.last_hlc.0 });
+        .map(|(lane, row)| v1::LaneLogEnd {
+            lane: Some(lane.into()),
+            start: row.start_offset.0,
+            end: row.end.0,
+            hlc: row.last_hlc.0,
+            outside_replica_set: admin.is_placed_elsewhere(row.shard),
+        });
     let gap_holders =
         admin.reads().active_gaps().into_iter().filter(|(_, status)| *status == GapStatus::Missed);
     let sole_gap_holders: BTreeSet<String> = gap_holders

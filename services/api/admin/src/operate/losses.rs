@@ -1,9 +1,11 @@
 //! Computes from a survey of all nodes what the forced removal of a region loses.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use meridian_metadata::catalog::Catalog;
-use meridian_types::{Hlc, Lane, NodeId, Partition, RegionId, Seq, ShardId, writer_name};
+use meridian_reads::skipped_history::uncovered_ranges;
+use meridian_types::{Hlc, Lane, NodeId, Partition, RegionId, Seq, ShardId, TenantId, writer_name};
 use meridian_wire::v1;
 
 use super::drain::{Survey, to_logs};
@@ -11,24 +13,47 @@ use super::drain::{Survey, to_logs};
 /// Maximum number of lanes in a report, so that it fits in one message.
 const MAX_REPORTED_LANES: usize = 5000;
 
-/// The ends of a lane in the leaving region and in the others.
+/// The offsets of a lane in the leaving region and in the others.
 #[derive(Default)]
 struct LaneEnds {
-    leaving: u64,
-    surviving: u64,
+    /// `None` if no node of the leaving region has reported the lane.
+    leaving: Option<Range<u64>>,
+    surviving: Vec<Range<u64>>,
+    surviving_end: u64,
     surviving_hlc: u64,
+}
+
+/// Whether region `other` is set up to do without older events of the lane that `region` may retain. Otherwise, their
+/// lanes start at different offsets only until both have deleted the same expired events.
+fn keeps_less(catalog: &Catalog, other: RegionId, region: RegionId, lane: Lane) -> bool {
+    let rows = (catalog.region(other), catalog.region(region), catalog.stream(lane.stream));
+    let (Some(other), Some(region), Some(stream)) = rows else { return false };
+    let may_skip = other.id != lane.origin.region && stream.tenant != TenantId::SYSTEM;
+    let retention = stream.settings.retention_in(&other.name);
+    let (millis, bytes) = stream.settings.retention_in(&region.name);
+    let is_lower =
+        |limit: Option<u64>, than: Option<u64>| limit.unwrap_or(u64::MAX) < than.unwrap_or(u64::MAX);
+    (may_skip && other.history_start().is_some_and(|start| start > stream.created_at))
+        || is_lower(retention.0, millis)
+        || is_lower(retention.1, bytes)
 }
 
 pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1::RemovalLosses {
     let mut ends: BTreeMap<Lane, LaneEnds> = BTreeMap::new();
     for (node, response) in survey {
-        for row in &response.lanes {
+        let Some(node_region) = catalog.node(*node).map(|node| node.region) else { continue };
+        for row in response.lanes.iter().filter(|row| !row.outside_replica_set) {
             let Some(Ok(lane)) = row.lane.as_ref().map(Lane::try_from) else { continue };
             let ends = ends.entry(lane).or_default();
-            if is_in(catalog, *node, region) {
-                ends.leaving = ends.leaving.max(row.end);
-            } else if row.end > ends.surviving {
-                (ends.surviving, ends.surviving_hlc) = (row.end, row.hlc);
+            if node_region == region {
+                let known = ends.leaving.take().unwrap_or(row.start..row.end);
+                ends.leaving = Some(known.start.min(row.start)..known.end.max(row.end));
+                continue;
+            }
+            let start = if keeps_less(catalog, node_region, region, lane) { row.start } else { 0 };
+            ends.surviving.push(start..row.end);
+            if row.end > ends.surviving_end {
+                (ends.surviving_end, ends.surviving_hlc) = (row.end, row.hlc);
             }
         }
     }
@@ -42,21 +67,30 @@ pub(super) fn losses(catalog: &Catalog, region: RegionId, survey: &Survey) -> v1
     ends.extend(unmirrored.iter().map(|lane| (*lane, LaneEnds::default())));
     let mut lanes = Vec::new();
     for (lane, ends) in ends {
-        let events = ends.leaving.saturating_sub(ends.surviving);
         let (Some(stream), Some(origin)) = (catalog.stream(lane.stream), catalog.region(lane.origin.region))
         else {
             continue;
         };
-        if events > 0 || (!is_exact && (origin.id == region || unmirrored.contains(&lane))) {
-            lanes.push(v1::LaneLoss {
-                tenant: catalog.tenant(stream.tenant).map(|row| row.name.to_string()).unwrap_or_default(),
-                stream: stream.name.to_string(),
-                partition: lane.partition.0,
-                origin: writer_name(origin.name.as_str(), lane.origin.incarnation, origin.incarnation),
-                first_offset: ends.surviving,
-                events,
-                last_surviving_ms: Hlc(ends.surviving_hlc).time().0,
-            });
+        let leaving = ends.leaving.clone().unwrap_or_default();
+        let loss = |first_offset: u64, end_offset: Option<u64>, last_surviving_ms: u64| v1::LaneLoss {
+            tenant: catalog.tenant(stream.tenant).map(|row| row.name.to_string()).unwrap_or_default(),
+            stream: stream.name.to_string(),
+            partition: lane.partition.0,
+            origin: writer_name(origin.name.as_str(), lane.origin.incarnation, origin.incarnation),
+            first_offset,
+            end_offset,
+            events: leaving.end.min(end_offset.unwrap_or(u64::MAX)).saturating_sub(first_offset),
+            last_surviving_ms,
+        };
+        for missing in uncovered_ranges(ends.surviving) {
+            let older = loss(missing.start.max(leaving.start), Some(missing.end), 0);
+            if older.events > 0 || (!is_exact && ends.leaving.is_none()) {
+                lanes.push(older);
+            }
+        }
+        let newest = loss(ends.surviving_end, None, Hlc(ends.surviving_hlc).time().0);
+        if newest.events > 0 || (!is_exact && (origin.id == region || unmirrored.contains(&lane))) {
+            lanes.push(newest);
         }
     }
     lanes.sort_by_key(|row| std::cmp::Reverse((row.events, row.first_offset == 0, row.last_surviving_ms)));
@@ -114,4 +148,90 @@ pub(super) fn surviving_seqs(catalog: &Catalog, region: RegionId, survey: &Surve
 
 pub(super) fn is_in(catalog: &Catalog, node: NodeId, region: RegionId) -> bool {
     catalog.node(node).is_some_and(|row| row.region == region)
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_metadata::catalog::{
+        AddRegion, Change, Command, CreateStream, Genesis, MAX_FEATURE_LEVEL, NodeRow, RegionChange,
+        RegionRow, StreamSettings,
+    };
+    use meridian_types::{Origin, RegionName, StreamName, Timestamp};
+
+    use super::*;
+
+    const US: RegionId = RegionId(1);
+
+    /// Returns a catalog with one stream, and with node N in region N: us, eu, and ap, which was added with `--from`.
+    fn catalog() -> Catalog {
+        let node = |id: u16| NodeRow {
+            id: NodeId(id.into()),
+            region: RegionId(id),
+            disk: format!("00000000-0000-0000-0000-0000000000d{id}").parse().unwrap(),
+            peer_address: format!("http://n{id}:1"),
+            client_address: format!("http://n{id}:2"),
+            max_feature_level: MAX_FEATURE_LEVEL,
+            added_after_genesis: false,
+            replaces: None,
+        };
+        let name = |name: &str| RegionName::new(name).unwrap();
+        let region = |id, text| RegionRow::first_incarnation(RegionId(id), name(text), 16);
+        let changes = [
+            Change::Genesis(Genesis {
+                cluster: "00000000-0000-0000-0000-0000000000c1".parse().unwrap(),
+                feature_level: MAX_FEATURE_LEVEL,
+                regions: vec![region(1, "us"), region(2, "eu")],
+                nodes: vec![node(1), node(2)],
+            }),
+            Change::CreateStream(CreateStream {
+                tenant: TenantId::DEFAULT,
+                name: StreamName::new("orders").unwrap(),
+                settings: StreamSettings { partitions: 1, ..StreamSettings::default() },
+            }),
+            Change::Region(RegionChange::Add(AddRegion {
+                name: name("ap"),
+                shard_count: 16,
+                founders: vec![NodeId(3)],
+                history_from: Some(Timestamp(3)),
+                is_witness: false,
+                replace: false,
+            })),
+            Change::RegisterNode(node(3)),
+        ];
+        let mut catalog = Catalog::default();
+        for (ms, change) in (1..).zip(changes) {
+            catalog.apply(Command::new(Timestamp(ms), change)).unwrap();
+        }
+        catalog
+    }
+
+    /// Returns the first offset, end offset and event count of each loss with us. Each report is a node, its offsets
+    /// of the lane of us, and whether it is outside the replica set.
+    fn lost(reports: &[(u32, Range<u64>, bool)]) -> Vec<(u64, Option<u64>, u64)> {
+        let catalog = catalog();
+        let stream = catalog.streams().find(|stream| stream.tenant == TenantId::DEFAULT).unwrap().id;
+        let lane = Some(Lane { stream, partition: Partition(0), origin: Origin::first(US) }.into());
+        let mut survey = Survey::new();
+        for (node, Range { start, end }, outside_replica_set) in reports.iter().cloned() {
+            let lanes = vec![v1::LaneLogEnd { lane, start, end, hlc: 0, outside_replica_set }];
+            survey.insert(NodeId(node), v1::ReadLogEndsResponse { lanes, ..Default::default() });
+        }
+        let lanes = losses(&catalog, US, &survey).lanes;
+        lanes.iter().map(|row| (row.first_offset, row.end_offset, row.events)).collect()
+    }
+
+    #[test]
+    fn copy_outside_the_replica_set_does_not_survive() {
+        assert!(lost(&[(1, 0..9, false), (2, 0..9, false)]).is_empty());
+        assert_eq!(lost(&[(1, 0..9, false), (2, 0..9, true), (3, 0..4, false)]), [(4, None, 5)]);
+    }
+
+    #[test]
+    fn skipped_events_are_lost_unless_another_region_has_them() {
+        let (us, ap) = ((1, 2..10, false), (3, 8..9, false));
+        assert_eq!(lost(&[us.clone(), ap.clone()]), [(2, Some(8), 6), (9, None, 1)]);
+        assert_eq!(lost(&[us.clone(), (2, 0..5, false), ap.clone()]), [(5, Some(8), 3), (9, None, 1)]);
+        assert!(lost(&[us, (2, 3..10, false), ap.clone()]).is_empty(), "eu has only deleted an event sooner");
+        assert_eq!(lost(&[ap]), [(0, Some(8), 0), (9, None, 0)], "us is down");
+    }
 }

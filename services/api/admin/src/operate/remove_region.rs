@@ -165,6 +165,10 @@ async fn advance(admin: &Admin, region: RegionId, removal: Removal) {
 async fn check_step(admin: &Admin, region: RegionId, removal: Removal) -> Result<(), String> {
     check_drained(admin, region, removal.revision, |_| true).await?;
     let state = admin.catalog().state();
+    if let Some(row) = state.region(region).filter(|_| !removal.discards_history) {
+        // A forced removal can have taken the other region that had this one's older events.
+        check_removal(&state, row, false).map_err(|error| format!("an operator: {}", error.message))?;
+    }
     if may_vote(admin, |node| is_in(&state, node, region)) {
         return Err("the region's catalog votes to move to the other regions".to_owned());
     }

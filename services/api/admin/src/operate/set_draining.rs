@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use meridian_metadata::catalog::{Change, Membership, ShardSetChange};
+use meridian_metadata::catalog::{Change, Membership, ShardSetChange, check_set_history};
 use meridian_types::{ShardId, ShardNo, ShardRange};
 
 use super::drain::check_drained;
@@ -57,6 +57,11 @@ async fn finish_draining(
     let (set, region) = (ShardNo(shards.first), admin.host().local_origin().region);
     let is_in_set = move |shard: ShardId| shards.contains(shard.no);
     check_drained(&admin, region, revision, is_in_set).await.map_err(|reason| (set, reason))?;
+    let catalog = admin.catalog().state();
+    if let Some(row) = catalog.shard_set(set) {
+        check_set_history(&catalog, row, admin.clock().now())
+            .map_err(|error| (set, format!("an operator: {}", error.message)))?;
+    }
     let change = Change::ShardSets(ShardSetChange::FinishDraining { set, region, version });
     admin
         .gateway()

@@ -76,6 +76,7 @@ pub use rows::{
     NodeRow, RegionRetention, RegionRow, ServiceAccountRow, StreamDeletion, StreamRow, StreamSettings,
     TenantRow,
 };
+pub use shard_set_changes::check_set_history;
 pub use shard_set_rows::{Membership, SetUsers, ShardSetRow};
 pub use shard_set_wire::ShardSetChange;
 pub use share_groups::ShareGroups;

@@ -56,11 +56,15 @@ pub(super) fn remove_region(catalog: &mut Catalog, id: RegionId, step: RemovalSt
         _ if region.is_removed() => {}
         RemovalStep::Begin { discard_history } if region.removal.is_none() => {
             check_removal(catalog, &region, discard_history)?;
+            let next = Removal { discards_history: discard_history, ..next };
             if region.state == RegionState::Witness || has_never_started(catalog, &region) {
                 finish(catalog, id, next)?;
             } else {
                 update(catalog, id, |row| (row.state, row.removal) = (RegionState::Draining, Some(next)));
             }
+        }
+        RemovalStep::Begin { discard_history: true } => {
+            update(catalog, id, |row| row.removal.get_or_insert(next).discards_history = true);
         }
         RemovalStep::Close { revision } if is_at(revision, false) => {
             update(catalog, id, |row| row.removal = Some(Removal { is_closed: true, ..next }));
@@ -220,7 +224,7 @@ pub(super) fn retains_as_much(
 ) -> bool {
     let limits = |row: &RegionRow| {
         let (millis, bytes) = stream.settings.retention_in(&row.name);
-        let first_time = row.history_from.map_or(stream.created_at, |time| time.max(stream.created_at));
+        let first_time = row.history_start().map_or(stream.created_at, |time| time.max(stream.created_at));
         (millis.unwrap_or(u64::MAX), bytes.unwrap_or(u64::MAX), first_time)
     };
     let ((other_millis, other_bytes, other_first), (millis, bytes, first)) = (limits(other), limits(region));

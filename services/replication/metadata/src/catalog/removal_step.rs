@@ -20,6 +20,8 @@ pub struct Removal {
     pub was_joining: bool,
     /// Whether the region was removed without waiting until the other regions had its events.
     pub is_forced: bool,
+    /// Whether the removal may lose older events that only the region retains.
+    pub discards_history: bool,
 }
 
 /// A step of a region's removal. `Close` and `Finish` have no effect unless `revision` is that of the region's
@@ -48,14 +50,15 @@ pub enum RemovalStep {
 }
 
 impl From<Removal> for v1::CatalogRemoval {
-    fn from(Removal { is_closed, revision, was_joining, is_forced }: Removal) -> Self {
-        Self { closed: is_closed, revision, was_joining, forced: is_forced }
+    fn from(Removal { is_closed, revision, was_joining, is_forced, discards_history }: Removal) -> Self {
+        Self { closed: is_closed, revision, was_joining, forced: is_forced, discards_history }
     }
 }
 
 impl From<v1::CatalogRemoval> for Removal {
-    fn from(v1::CatalogRemoval { closed, revision, was_joining, forced }: v1::CatalogRemoval) -> Self {
-        Self { is_closed: closed, revision, was_joining, is_forced: forced }
+    fn from(wire: v1::CatalogRemoval) -> Self {
+        let v1::CatalogRemoval { closed, revision, was_joining, forced, discards_history } = wire;
+        Self { is_closed: closed, revision, was_joining, is_forced: forced, discards_history }
     }
 }
 

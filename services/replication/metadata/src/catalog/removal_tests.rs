@@ -105,6 +105,22 @@ fn rejects_removing_a_region_that_a_stream_needs() {
 }
 
 #[test]
+fn draining_region_is_needed_again_once_the_other_full_copy_is_lost() {
+    let mut catalog = catalog_with(&[1, 2, 3], settings(1));
+    let from = Some(Timestamp(9));
+    let limited = RegionRow { history_from: from, added_at: from, ..region_row(3, "r3") };
+    catalog.regions.insert_mut(limited.id, Arc::new(limited));
+    step(&mut catalog, EU, BEGIN).unwrap();
+    assert!(step(&mut catalog, US, BEGIN).unwrap_err().contains("--discard-history"));
+    step(&mut catalog, US, force()).unwrap();
+    let eu = catalog.region(EU).cloned().unwrap();
+    assert!(!eu.removal.unwrap().discards_history && check_removal(&catalog, &eu, false).is_err());
+    step(&mut catalog, EU, RemovalStep::Begin { discard_history: true }).unwrap();
+    let expected = Removal { discards_history: true, ..eu.removal.unwrap() };
+    assert_eq!(catalog.region(EU).unwrap().removal, Some(expected));
+}
+
+#[test]
 fn region_that_never_started_and_witness_are_removed_at_once() {
     for (is_witness, state) in [(false, RegionState::Removed), (true, RegionState::Witness)] {
         let mut catalog = catalog_with(&[1], settings(1));

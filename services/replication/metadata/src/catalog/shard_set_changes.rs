@@ -130,6 +130,16 @@ fn check_history(
     }
 }
 
+/// Checks that the set's draining regions may still erase it. A forced removal can have taken the other full copy.
+///
+/// # Errors
+/// A draining region has older events of a stream than the active regions.
+pub fn check_set_history(catalog: &Catalog, set: &ShardSetRow, now: Timestamp) -> Result<(), CatalogError> {
+    let regions = active_regions(catalog, set);
+    let mut streams = catalog.streams().filter(|stream| stream.shards == Some(set.shards));
+    streams.try_for_each(|stream| check_history(catalog, stream, &regions, now))
+}
+
 fn store(catalog: &mut Catalog, set: ShardSetRow) {
     catalog.shard_sets.rows.insert_mut(set.id(), Arc::new(set));
 }
@@ -268,7 +278,7 @@ pub(super) fn update_stream_set(
         false => stream_regions(catalog, name, resolve_regions(catalog, &settings.regions)?, &allowed)?,
     };
     check_min_regions(catalog, name, settings, &regions)?;
-    check_history(catalog, stream, &regions, now)?;
+    streams.iter().try_for_each(|row| check_history(catalog, row, &regions, now))?;
     let dead_letter_streams = || streams.iter().skip(1);
     dead_letter_streams()
         .try_for_each(|row| check_min_regions(catalog, row.name.as_str(), &row.settings, &regions))?;

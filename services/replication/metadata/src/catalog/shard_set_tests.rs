@@ -159,7 +159,13 @@ fn last_complete_copy_is_never_erased() {
     set_uk(&mut catalog, RegionState::Joining, None);
     update(&mut catalog, id, in_regions(&["uk"])).unwrap();
     assert!(!finish_draining(&mut catalog, EU), "uk has not joined yet");
+    let may_erase = |catalog: &Catalog| {
+        check_set_history(catalog, catalog.shard_set(FIRST_SET).unwrap(), Timestamp(10)).is_ok()
+    };
+    set_uk(&mut catalog, RegionState::Active, Some(Timestamp(9)));
+    assert!(!may_erase(&catalog), "the drain checks the history again");
     set_uk(&mut catalog, RegionState::Active, None);
+    assert!(may_erase(&catalog));
     assert!(finish_draining(&mut catalog, EU));
 }
 

@@ -1,0 +1,144 @@
+//! Counts the events of this region that no other region stores, although one reports their frames as durable. A region
+//! that was added with `--from` has only checkpoints in the place of older events.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use meridian_metadata::catalog::Catalog;
+use meridian_shard::{ReadError, Reader, ShardHandle, ShardTotals, first_offset_after};
+use meridian_types::{Lane, Offset, Seq, ShardId, TenantId, Timestamp};
+use parking_lot::Mutex;
+
+/// Returns the ranges below the highest end of `copies` that no copy covers, in ascending order. A copy covers nothing
+/// if it starts after its end.
+pub fn uncovered_ranges(mut copies: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    let highest_end = copies.iter().map(|copy| copy.end).max().unwrap_or_default();
+    copies.retain(|copy| !copy.is_empty());
+    copies.push(highest_end..highest_end);
+    copies.sort_by_key(|copy| copy.start);
+    let (mut uncovered, mut covered_until) = (Vec::new(), 0);
+    for copy in copies {
+        if copy.start > covered_until {
+            uncovered.push(covered_until..copy.start);
+        }
+        covered_until = covered_until.max(copy.end);
+    }
+    uncovered
+}
+
+/// Another region's copy of a shard.
+pub(crate) struct ShardCopy {
+    /// The time before which the region skips events. `None` if it copies all.
+    pub history_start: Option<Timestamp>,
+    pub durable_seq: Seq,
+}
+
+/// The events that a shard received in some periods.
+#[derive(Default)]
+struct SkippedOffsets {
+    periods_ms: Vec<Range<u64>>,
+    lanes: Vec<(Lane, Range<Offset>)>,
+}
+
+/// Caches the skipped offsets of each shard, because finding them takes a search of each lane.
+#[derive(Default)]
+pub(crate) struct SkippedHistory(Mutex<BTreeMap<ShardId, SkippedOffsets>>);
+
+impl SkippedHistory {
+    /// Returns the retained events of `shard` that precede the highest durable seq of `copies`, but are in none of them.
+    /// The bytes are estimated from each lane's mean event size. Blocks.
+    pub fn count(
+        &self,
+        reader: &Reader,
+        catalog: &Catalog,
+        shard: &ShardHandle,
+        copies: &[ShardCopy],
+    ) -> Result<ShardTotals, ReadError> {
+        let mut totals = ShardTotals::default();
+        let periods_ms = skipped_periods(reader, shard, copies)?;
+        let mut cache = self.0.lock();
+        if periods_ms.is_empty() {
+            cache.remove(&shard.id);
+            return Ok(totals);
+        }
+        let skipped = cache.entry(shard.id).or_default();
+        if skipped.periods_ms != periods_ms {
+            *skipped = SkippedOffsets { lanes: find_offsets(reader, shard.id, &periods_ms)?, periods_ms };
+        }
+        let mut retained = Vec::new();
+        for (lane, offsets) in skipped.lanes.iter().filter(|(lane, _)| !catalog.is_deleted(lane.stream)) {
+            let Some(state) = reader.lane(*lane)?.filter(|state| state.start_offset < offsets.end) else {
+                continue;
+            };
+            let events = offsets.end.0 - offsets.start.max(state.start_offset).0;
+            totals.events += events;
+            totals.payload_bytes += events * (state.total_bytes / state.total_events.max(1));
+            retained.push((*lane, offsets.clone()));
+        }
+        skipped.lanes = retained;
+        Ok(totals)
+    }
+}
+
+/// Returns the periods, in milliseconds since the Unix epoch, whose events none of `copies` has.
+fn skipped_periods(
+    reader: &Reader,
+    shard: &ShardHandle,
+    copies: &[ShardCopy],
+) -> Result<Vec<Range<u64>>, ReadError> {
+    if copies.iter().all(|copy| copy.history_start.is_none()) {
+        return Ok(Vec::new());
+    }
+    let (progress, mut periods) = (shard.progress(), Vec::new());
+    for copy in copies.iter().filter(|copy| copy.durable_seq > Seq::ZERO) {
+        let mut last_hlc = progress.hlc;
+        if copy.durable_seq < progress.applied {
+            last_hlc = reader
+                .frames(shard.id, copy.durable_seq, 1)?
+                .first()
+                .map_or(last_hlc, |frame| frame.header.hlc);
+        }
+        periods.push(copy.history_start.map_or(0, |start| start.0)..last_hlc.time().0 + 1);
+    }
+    Ok(uncovered_ranges(periods))
+}
+
+/// Returns the offsets that the shard's lanes received in `periods_ms`. Every region copies the system tenant's lanes.
+fn find_offsets(
+    reader: &Reader,
+    shard: ShardId,
+    periods_ms: &[Range<u64>],
+) -> Result<Vec<(Lane, Range<Offset>)>, ReadError> {
+    let (mut lanes, mut offsets) = (reader.all_lanes()?, Vec::new());
+    lanes.retain(|(_, state)| state.shard == shard && state.tenant != TenantId::SYSTEM);
+    for (lane, state) in lanes {
+        let offset_at = |ms: u64| match ms.checked_sub(1) {
+            Some(before) => first_offset_after(reader, lane, &state, state.start_offset, Timestamp(before)),
+            None => Ok(state.start_offset),
+        };
+        for period in periods_ms {
+            offsets.push((lane, offset_at(period.start)?..offset_at(period.end)?));
+        }
+    }
+    offsets.retain(|(_, range)| range.start < range.end);
+    Ok(offsets)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn uncovered(copies: &[(u64, u64)]) -> Vec<(u64, u64)> {
+        let ranges = uncovered_ranges(copies.iter().map(|(start, end)| *start..*end).collect());
+        ranges.into_iter().map(|range| (range.start, range.end)).collect()
+    }
+
+    #[test]
+    fn finds_what_no_copy_covers() {
+        assert!(uncovered(&[]).is_empty() && uncovered(&[(8, 10), (0, 8)]).is_empty());
+        assert_eq!(uncovered(&[(8, 10)]), [(0, 8)]);
+        assert_eq!(uncovered(&[(8, 10), (0, 5)]), [(5, 8)], "the full copy lags");
+        assert_eq!(uncovered(&[(8, 10), (3, 5)]), [(0, 3), (5, 8)]);
+        assert_eq!(uncovered(&[(8, 6)]), [(0, 6)], "the copy has skipped everything so far");
+    }
+}

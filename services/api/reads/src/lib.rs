@@ -31,5 +31,6 @@ pub mod remote_ranges;
 pub mod residency;
 pub mod routed_read;
 pub mod shard_ages;
+pub mod skipped_history;
 pub mod state_rows;
 pub mod unreachable_nodes;

@@ -11,6 +11,7 @@ use crate::erased_arc::ErasedArc;
 use crate::origin_ends_cache::OriginEndsCache;
 use crate::overview_state::OverviewState;
 use crate::shard_ages::FrameAgesByShard;
+use crate::skipped_history::SkippedHistory;
 use crate::unreachable_nodes::UnreachableNodes;
 
 /// Memory for the lanes whose digests are being computed, shared by all calls. It is a little more than one full-size
@@ -26,6 +27,7 @@ struct Inner {
     unreachable_nodes: UnreachableNodes,
     origin_ends: OriginEndsCache,
     shard_ages: FrameAgesByShard,
+    skipped_history: SkippedHistory,
     overview_state: OverviewState,
 }
 
@@ -44,6 +46,7 @@ impl Reads {
             unreachable_nodes: UnreachableNodes::default(),
             origin_ends: OriginEndsCache::default(),
             shard_ages: FrameAgesByShard::default(),
+            skipped_history: SkippedHistory::default(),
             overview_state: OverviewState::default(),
         }))
     }
@@ -66,6 +69,10 @@ impl Reads {
 
     pub fn shard_ages(&self) -> &FrameAgesByShard {
         &self.0.shard_ages
+    }
+
+    pub(crate) fn skipped_history(&self) -> &SkippedHistory {
+        &self.0.skipped_history
     }
 
     pub fn overview_state(&self) -> &OverviewState {

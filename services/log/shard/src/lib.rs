@@ -73,7 +73,7 @@ pub use read::{LaneFrames, ReadError, Reader};
 pub use repair::{DamagedRange, RepairError, RepairVerifier, VerifiedFrames};
 pub use replica::{RecoveredState, Replica, ShardKind};
 pub use replica_set::ReplicaSet;
-pub use retention::{LaneRetention, RetentionLookup};
+pub use retention::{LaneRetention, RetentionLookup, first_offset_after};
 pub use retention_holds::{MirroredSeqLookup, RetentionHolds};
 pub use tail::{LogTail, TailCache};
 pub use task::PartitionCountLookup;

@@ -3,6 +3,7 @@
 //! Variants that are compared are always measured in alternation.
 
 mod decision;
+mod ledger_age;
 mod metering;
 mod neighbour;
 mod rating;
@@ -17,7 +18,7 @@ use crate::measure::BenchRunner;
 use crate::plan::{BenchTimings, SecurityMode, SystemUnderTest, Topology};
 use crate::site;
 
-const BENCHMARK_NAMES: [&str; 5] = ["metering", "neighbour", "region", "decision", "rating"];
+const BENCHMARK_NAMES: [&str; 6] = ["metering", "neighbour", "region", "decision", "rating", "ledger"];
 
 /// Runs the benchmarks in `selected_names` (all if empty) in a new directory and returns a Markdown table.
 ///
@@ -33,6 +34,10 @@ pub async fn measure(scale: f64, selected_names: &[String], dir: PathBuf) -> Res
             "neighbour" => Box::pin(neighbour::measure(&bench, scale)).await?,
             "region" => Box::pin(region::measure(&bench, scale)).await?,
             "decision" => tokio::task::spawn_blocking(move || decision::measure(scale)).await?,
+            "ledger" => {
+                let dir = bench.dir.with_extension(name);
+                tokio::task::spawn_blocking(move || ledger_age::measure(scale, &dir)).await??
+            }
             _ => tokio::task::spawn_blocking(move || rating::measure(scale)).await??,
         };
         figures.add(new_figures);

@@ -22,7 +22,7 @@ use crate::plan::TargetBound;
 
 const ORIGIN: Origin = Origin { region: RegionId(1), incarnation: Incarnation(1) };
 const HOUR_MS: u64 = 3_600_000;
-const STREAMS_PER_TENANT: u64 = 10;
+pub(super) const STREAMS_PER_TENANT: u64 = 10;
 /// Maximum number of usage rows that a node puts into one usage frame.
 const ROWS_PER_FRAME: usize = 2_000;
 
@@ -43,12 +43,14 @@ price = [
 
 /// Applies usage frames to a ledger and measures the time taken, excluding the time to generate the frames.
 #[derive(Default)]
-struct LedgerBuilder {
-    ledger: Ledger,
+pub(super) struct LedgerBuilder {
+    pub ledger: Ledger,
+    /// Receives the same frames, but is not timed.
+    pub second_ledger: Option<Ledger>,
     frame_count: u64,
     frame_bytes: usize,
     report_count: u64,
-    fold_time: Duration,
+    pub fold_time: Duration,
     decode_time: Duration,
 }
 
@@ -62,7 +64,11 @@ fn daily_ingress_bytes(stream: u64) -> u64 {
 }
 
 impl LedgerBuilder {
-    fn apply_frame(&mut self, frame: Frame) -> Result<(), BenchError> {
+    pub fn with_second_ledger(ledger: Ledger) -> Self {
+        Self { second_ledger: Some(ledger), ..Self::default() }
+    }
+
+    pub fn apply_frame(&mut self, frame: Frame) -> Result<(), BenchError> {
         let encoded_frame = v1::UsageFrame { frame: Some(frame) }.encode_to_vec();
         let started = Instant::now();
         black_box(v1::UsageFrame::decode(&encoded_frame[..])).map_err(to_error)?;
@@ -70,6 +76,9 @@ impl LedgerBuilder {
         let started = Instant::now();
         self.ledger.apply(ORIGIN, Offset(self.frame_count), &encoded_frame).map_err(to_error)?;
         self.fold_time += started.elapsed();
+        if let Some(ledger) = &mut self.second_ledger {
+            ledger.apply(ORIGIN, Offset(self.frame_count), &encoded_frame).map_err(to_error)?;
+        }
         (self.frame_count, self.frame_bytes) = (self.frame_count + 1, self.frame_bytes + encoded_frame.len());
         Ok(())
     }
@@ -84,7 +93,7 @@ impl LedgerBuilder {
         self.apply_frame(Frame::Seal(seal))
     }
 
-    fn apply_initial_facts(&mut self, at_ms: u64, streams: u64) -> Result<(), BenchError> {
+    pub fn apply_initial_facts(&mut self, at_ms: u64, streams: u64) -> Result<(), BenchError> {
         let card =
             v1::RateCard { name: "list".into(), text: RATE_CARD.into(), version: 1, ..Default::default() };
         let mut facts = vec![
@@ -135,7 +144,7 @@ impl LedgerBuilder {
         Ok(())
     }
 
-    fn apply_hour(&mut self, start: Timestamp, hour: u64, streams: u64) -> Result<(), BenchError> {
+    pub fn apply_hour(&mut self, start: Timestamp, hour: u64, streams: u64) -> Result<(), BenchError> {
         let (window_ms, days) = (start.0 + hour * HOUR_MS, hour / 24 + 1);
         let at_ms = window_ms + 60_000;
         let lane_reading = |&stream: &u64| v1::LaneReading {
@@ -183,7 +192,7 @@ impl LedgerBuilder {
     }
 }
 
-fn to_error(error: impl ToString) -> BenchError {
+pub(super) fn to_error(error: impl ToString) -> BenchError {
     BenchError::other(error.to_string())
 }
 

@@ -196,6 +196,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
         may_import: &[
             "meridian-access",
             "meridian-batch",
+            "meridian-files",
             "meridian-gateway",
             "meridian-invoice",
             "meridian-ledger",

@@ -2,6 +2,7 @@
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use meridian_ledger::{CardVersion, Ledger, OrganisationHistory};
 use meridian_rating::{BillingTerms, Day, Meter, Month, RateCard, RateError, UsageQuantity};
@@ -20,10 +21,16 @@ pub(crate) struct Account<'a> {
     /// The month in which the organisation was created.
     pub(crate) first_month: Month,
     history: &'a OrganisationHistory,
-    invoices: BTreeMap<Month, &'a v1::Invoice>,
+    /// Loaded on first use, because the ledger may have to read them from disk.
+    documents: OnceCell<SealedDocuments>,
     /// For each tenant, the latest version of the organisation in which the tenant is listed, and the tenant's entry in
     /// that version.
     tenants: OnceCell<BTreeMap<TenantId, (&'a v1::Organisation, &'a v1::OrganisationTenant)>>,
+}
+
+struct SealedDocuments {
+    invoices: BTreeMap<Month, Arc<v1::Invoice>>,
+    credit_notes: Vec<Arc<v1::Invoice>>,
 }
 
 /// One version of a rate card.
@@ -75,8 +82,8 @@ fn billing_not_found_error(message: String) -> ApiError {
 }
 
 /// Looks up an invoice or credit note by its case-insensitive number.
-pub(crate) fn find_sealed_invoice<'a>(ledger: &'a Ledger, number: &str) -> Result<&'a v1::Invoice, ApiError> {
-    let invoice = ledger.billing_history().invoice(&number.to_ascii_uppercase()).map(AsRef::as_ref);
+pub(crate) fn find_sealed_invoice(ledger: &Ledger, number: &str) -> Result<Arc<v1::Invoice>, ApiError> {
+    let invoice = ledger.billing_history().invoice(&number.to_ascii_uppercase());
     invoice.ok_or_else(|| {
         billing_not_found_error(format!(
             "invoice {number:?} does not exist; run `meridian invoice list` to see the existing invoices"
@@ -97,21 +104,12 @@ pub(crate) fn line_index(invoice: &v1::Invoice, line: u32) -> Result<usize, ApiE
 
 impl<'a> Account<'a> {
     fn from_history(ledger: &'a Ledger, history: &'a OrganisationHistory) -> Self {
-        let organisation_id = history.newest_version().id;
-        let org_invoices = ledger
-            .billing_history()
-            .invoices_of(organisation_id)
-            .iter()
-            .filter(|invoice| invoice.kind() == Kind::Invoice);
-        let invoices: BTreeMap<Month, _> = org_invoices
-            .filter_map(|sealed| Some((parse_field(&sealed.month).ok()?, sealed.as_ref())))
-            .collect();
         Self {
             ledger,
-            organisation_id,
+            organisation_id: history.newest_version().id,
             first_month: Month::of(created_at(history)),
             history,
-            invoices,
+            documents: OnceCell::new(),
             tenants: OnceCell::new(),
         }
     }
@@ -211,26 +209,34 @@ impl<'a> Account<'a> {
         Ok(())
     }
 
-    /// Iterates over the organisation's sealed invoices in month order.
-    pub(crate) fn invoices(&self) -> impl DoubleEndedIterator<Item = &'a v1::Invoice> {
-        self.invoices.values().copied()
+    fn documents(&self) -> &SealedDocuments {
+        self.documents.get_or_init(|| {
+            let documents = self.ledger.billing_history().invoices_of(self.organisation_id);
+            let invoices = documents
+                .iter()
+                .filter(|invoice| invoice.kind() == Kind::Invoice)
+                .filter_map(|invoice| Some((parse_field(&invoice.month).ok()?, invoice.clone())))
+                .collect();
+            let credit_notes = documents.into_iter().filter(|note| note.kind() == Kind::CreditNote).collect();
+            SealedDocuments { invoices, credit_notes }
+        })
     }
 
-    pub(crate) fn invoice(&self, month: Month) -> Option<&'a v1::Invoice> {
-        self.invoices.get(&month).copied()
+    /// Iterates over the organisation's sealed invoices in month order.
+    pub(crate) fn invoices(&self) -> impl DoubleEndedIterator<Item = &v1::Invoice> {
+        self.documents().invoices.values().map(Arc::as_ref)
+    }
+
+    pub(crate) fn invoice(&self, month: Month) -> Option<&v1::Invoice> {
+        self.documents().invoices.get(&month).map(Arc::as_ref)
     }
 
     pub(crate) fn last_billed_month(&self) -> Option<Month> {
-        self.invoices.keys().next_back().copied()
+        self.documents().invoices.keys().next_back().copied()
     }
 
-    pub(crate) fn credit_notes(&self) -> impl Iterator<Item = &'a v1::Invoice> + use<'a> {
-        self.ledger
-            .billing_history()
-            .invoices_of(self.organisation_id)
-            .iter()
-            .map(AsRef::as_ref)
-            .filter(|invoice| invoice.kind() == Kind::CreditNote)
+    pub(crate) fn credit_notes(&self) -> impl Iterator<Item = &v1::Invoice> {
+        self.documents().credit_notes.iter().map(Arc::as_ref)
     }
 
     /// Returns the name of the rate card for `month`, and whether the card was assigned to the organisation during that
@@ -273,7 +279,7 @@ impl<'a> Account<'a> {
     /// Returns the prices with which `month` was billed: the rate card version on that month's invoice or, if the month
     /// was skipped, on the next invoice with the same card. Returns the latest version if there is no such invoice.
     pub(crate) fn billed_prices(&self, month: Month) -> Result<RateCardPrices<'a>, ApiError> {
-        match self.invoices.range(month..).next() {
+        match self.documents().invoices.range(month..).next() {
             Some((invoice_month, invoice))
                 if *invoice_month == month
                     || self.rate_card_for_month(month).is_some_and(|(name, _)| name == invoice.rate_card) =>

@@ -68,15 +68,17 @@ pub fn cost_report(
     let is_requested = |account: &Account| {
         is_visible(account.organisation_id) && ["", account.name()].contains(&request.organisation.as_str())
     };
-    let accounts: Vec<Account> = Account::all_accounts(ledger).filter(is_requested).collect();
-    if accounts.is_empty() && !request.organisation.is_empty() {
+    // Not collected, because each account holds its organisation's invoices in memory.
+    let accounts = || Account::all_accounts(ledger).filter(is_requested);
+    if accounts().next().is_none() && !request.organisation.is_empty() {
         return Err(Account::not_found_error(&request.organisation));
     }
 
     let mut response = v1::GetCostResponse { month: month.to_string(), ..Default::default() };
     let (mut rows, mut label_keys) = (CostRows::new(), BTreeSet::from(["project".to_owned()]));
     let (mut has_sealed, mut has_open, mut omission_notes) = (false, false, Vec::new());
-    for account in accounts.iter().filter(|account| account.existed_in(month)) {
+    for account in accounts().filter(|account| account.existed_in(month)) {
+        let account = &account;
         omission_notes.extend(late_cost_notes(account, month));
         let draft_invoice;
         let invoice = match account.invoice(month) {
@@ -100,7 +102,7 @@ pub fn cost_report(
         }
     }
     if let GroupBy::Label(key) = group_by {
-        label_keys.extend(accounts.iter().flat_map(Account::label_keys).cloned());
+        label_keys.extend(accounts().flat_map(|account| account.label_keys()).cloned());
         if !label_keys.contains(key) {
             let label_list_text = listed(label_keys.iter().take(MAX_LISTED_NAMES));
             let error_text = if key.contains(',') {
@@ -278,7 +280,7 @@ fn usage_weights(
                 let key = if group_by == GroupBy::Stream {
                     entry.stream.map(label_stream)
                 } else {
-                    entry.principal.map(str::to_owned)
+                    entry.principal.as_deref().map(str::to_owned)
                 };
                 add_weight(key.unwrap_or_default(), entry.quantity);
             }

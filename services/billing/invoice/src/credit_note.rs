@@ -2,6 +2,7 @@
 //! total or for any month that the invoice bills.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use meridian_ledger::Ledger;
 use meridian_rating::{Amount, Currency, Month, split_by_weights};
@@ -46,14 +47,14 @@ pub fn credit_note(
     if requested_amount.is_some_and(|requested_amount| requested_amount <= Amount::ZERO) {
         return Err(invalid_argument("amount: the amount to credit must be greater than 0"));
     }
-    let matches_request = |note: &&&v1::Invoice| {
+    let matches_request = |note: &&v1::Invoice| {
         (&note.reason, note.corrects_line) == (&request.reason, request.line)
             && requested_amount.map_or(max_credit == Amount::ZERO, |requested_amount| {
                 note.total == currency.format(-requested_amount)
             })
     };
     if let Some(note) = balance.credit_notes.iter().rev().find(matches_request) {
-        return Ok((*note).clone());
+        return Ok(note.clone());
     }
     Ok(seal(
         balance.build_note(ledger, request.line, requested_amount.unwrap_or(max_credit), &request.reason)?,
@@ -87,16 +88,16 @@ pub(crate) fn lines_net_of_credits(account: &Account, invoice: &v1::Invoice) -> 
 }
 
 /// An invoice net of its credit notes.
-struct InvoiceBalance<'a> {
-    invoice: &'a v1::Invoice,
-    credit_notes: Vec<&'a v1::Invoice>,
+struct InvoiceBalance {
+    invoice: Arc<v1::Invoice>,
+    credit_notes: Vec<v1::Invoice>,
     currency: Currency,
     remaining_lines: Vec<Line>,
     month_balances: MonthBalances,
 }
 
-impl<'a> InvoiceBalance<'a> {
-    fn load(ledger: &'a Ledger, number: &str) -> Result<Self, ApiError> {
+impl InvoiceBalance {
+    fn load(ledger: &Ledger, number: &str) -> Result<Self, ApiError> {
         let invoice = account::find_sealed_invoice(ledger, number)?;
         if invoice.kind() != v1::invoice::Kind::Invoice {
             return Err(invalid_argument(format!(
@@ -106,8 +107,8 @@ impl<'a> InvoiceBalance<'a> {
         }
         let account = Account::new(ledger, invoice.organisation_id)?;
         let credit_notes: Vec<_> =
-            account.credit_notes().filter(|note| note.corrects == invoice.number).collect();
-        let (currency, lines) = (parse_field(&invoice.currency)?, lines_net_of_credits(&account, invoice)?);
+            account.credit_notes().filter(|note| note.corrects == invoice.number).cloned().collect();
+        let (currency, lines) = (parse_field(&invoice.currency)?, lines_net_of_credits(&account, &invoice)?);
         Ok(Self {
             invoice,
             credit_notes,
@@ -172,7 +173,7 @@ impl<'a> InvoiceBalance<'a> {
     fn max_refundable_amount(&self, line_number: u32) -> Result<Amount, ApiError> {
         let invoice_total: Amount = self.remaining_lines.iter().map(Line::amount).sum();
         if line_number > 0 {
-            account::line_index(self.invoice, line_number)?;
+            account::line_index(&self.invoice, line_number)?;
         }
         let max_credit =
             invoice_total.min(self.creditable_lines(line_number).into_iter().map(|(limit, _)| limit).sum());
@@ -187,7 +188,7 @@ impl<'a> InvoiceBalance<'a> {
         reason: &str,
     ) -> Result<v1::Invoice, ApiError> {
         let (invoice, currency, max_credit) =
-            (self.invoice, self.currency, self.max_refundable_amount(line_number)?);
+            (&*self.invoice, self.currency, self.max_refundable_amount(line_number)?);
         let target_description = if line_number == 0 {
             invoice.number.clone()
         } else {

@@ -1,5 +1,7 @@
 //! Drafts an organisation's invoice for a month, and checks whether that month can be sealed next.
 
+use std::sync::Arc;
+
 use meridian_ledger::Ledger;
 use meridian_rating::{Amount, BillingTerms, ChargeItem, Month};
 use meridian_types::listed;
@@ -132,7 +134,7 @@ pub fn find_invoice(
     current_month: Month,
 ) -> Result<v1::Invoice, ApiError> {
     if !invoice_ref.number.is_empty() {
-        return account::find_sealed_invoice(ledger, &invoice_ref.number).cloned();
+        return account::find_sealed_invoice(ledger, &invoice_ref.number).map(Arc::unwrap_or_clone);
     }
     if invoice_ref.organisation.is_empty() {
         return Err(ApiError::new(Reason::InvalidArgument, "specify an invoice number or an organisation"));

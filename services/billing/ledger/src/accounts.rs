@@ -2,11 +2,16 @@
 //!
 //! A window is never reported twice: usage that arrives for a sealed window becomes an adjustment.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
+use std::io;
 
 use meridian_rating::{Day, Meter, Month, UsageQuantity};
 use meridian_types::{RegionId, TenantId, Timestamp};
 
+use crate::archive::Archive;
+use crate::archived::Archived;
+use crate::codec::persist_struct;
 use crate::events::{
     Adjustment, AdjustmentReason, FramePosition, LedgerEvent, LedgerWatcher, SealedUsage, UsageAdded,
     UsageSource,
@@ -23,8 +28,61 @@ const MAX_LISTED_ADJUSTMENTS: usize = 10_000;
 struct TenantAccount {
     /// The tenant's current stored bytes and stream count, indexed by [`LevelMeter`].
     current_levels: [i128; 2],
-    /// The sums for each day that had activity.
+    /// The sums for each day that had activity. For an archived month, only the usage that arrived later.
     daily_sums: Vec<(Day, UsageSums)>,
+    /// The newest archived month, and the list of all archived months. A month with late usage is listed repeatedly.
+    archived_months: Option<(Month, Archived<Vec<ArchivedMonth>>)>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+struct ArchivedMonth {
+    month: Month,
+    /// The net change in `daily_sums`, indexed by [`LevelMeter`]. With it, a query reads only its own month.
+    net_level_changes: [i128; 2],
+    daily_sums: Archived<Vec<(Day, UsageSums)>>,
+}
+
+impl TenantAccount {
+    /// Moves the months before `end` to the archive. After an error, the account is unchanged.
+    fn archive_before(&mut self, end: Month, archive: &Archive) -> io::Result<()> {
+        let day_count = self.daily_sums.partition_point(|(day, _)| day.month() < end);
+        if day_count == 0 {
+            return Ok(());
+        }
+        let mut months = self.archived_months.as_ref().map(|(_, months)| months.load()).unwrap_or_default();
+        for days in self.daily_sums[..day_count].chunk_by(|left, right| left.0.month() == right.0.month()) {
+            let mut total = UsageSums::default();
+            days.iter().for_each(|(_, sums)| total.add(sums));
+            months.push(ArchivedMonth {
+                month: days[0].0.month(),
+                net_level_changes: total.level_changes.map(|changes| changes.net_change),
+                daily_sums: Archived::store(archive, &days.to_vec())?,
+            });
+        }
+        let newest_month = months.iter().map(|archived| archived.month).max().unwrap_or(end);
+        self.archived_months = Some((newest_month, Archived::store(archive, &months)?));
+        self.daily_sums = self.daily_sums[day_count..].to_vec();
+        Ok(())
+    }
+
+    /// Returns an account that has the same usage in `month` as this one, without needing the archive.
+    fn with_month_loaded(&self, month: Month) -> Cow<'_, Self> {
+        let Some((_, months)) = self.archived_months.as_ref().filter(|(newest, _)| *newest >= month) else {
+            return Cow::Borrowed(self);
+        };
+        let mut account = self.clone();
+        for archived in months.load() {
+            if archived.month == month {
+                for (day, sums) in archived.daily_sums.load() {
+                    entry_or_default(&mut account.daily_sums, day).add(&sums);
+                }
+            } else if archived.month > month {
+                let levels = account.current_levels.iter_mut();
+                levels.zip(archived.net_level_changes).for_each(|(level, change)| *level -= change);
+            }
+        }
+        Cow::Owned(account)
+    }
 }
 
 /// A tenant's usage of one meter over an interval within one day.
@@ -295,6 +353,12 @@ impl Accounts {
         }
     }
 
+    pub fn archive_before(&mut self, end: Month, archive: &Archive) -> io::Result<()> {
+        // Sorted, so that equal ledgers have equal archives.
+        let accounts = BTreeMap::from_iter(&mut self.tenants);
+        accounts.into_values().try_for_each(|account| account.archive_before(end, archive))
+    }
+
     pub fn tenants(&self) -> impl Iterator<Item = TenantId> {
         self.tenants.keys().copied()
     }
@@ -306,7 +370,7 @@ impl Accounts {
         month: Month,
         horizon: Timestamp,
     ) -> Option<[[UsageQuantity; 31]; 6]> {
-        let account = self.tenants.get(&tenant)?;
+        let account = self.tenants.get(&tenant)?.with_month_loaded(month);
         let later_days =
             &account.daily_sums[account.daily_sums.partition_point(|(day, _)| day.month() < month)..];
         let mut levels = account.current_levels;
@@ -337,9 +401,21 @@ impl Accounts {
     }
 
     pub fn transferred_bytes(&self, tenant: TenantId, month: Month) -> UsageQuantity {
-        let days = self.tenants.get(&tenant).into_iter().flat_map(|account| account.daily_sums.iter().rev());
+        let account = self.tenants.get(&tenant).map(|account| account.with_month_loaded(month));
+        let days = account.iter().flat_map(|account| account.daily_sums.iter().rev());
         let days =
             days.skip_while(|(day, _)| day.month() > month).take_while(|(day, _)| day.month() == month);
         days.map(|(_, sums)| sums.flow_totals[FlowMeter::Transfer as usize]).sum()
     }
 }
+
+persist_struct!(ArchivedMonth { month, net_level_changes, daily_sums });
+persist_struct!(TenantAccount { current_levels, daily_sums, archived_months });
+persist_struct!(Accounts {
+    window_grid,
+    sealed_through,
+    usage_level_changed_at,
+    tenants,
+    open_windows,
+    adjustments,
+});

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use meridian_types::{Boot, NodeId, Timestamp};
 use meridian_wire::v1;
 
+use crate::codec::{persist_newtype, persist_struct};
 use crate::differences::{ReconciliationCheck, UsageDiscrepancy};
 use crate::time::{MINUTE_MS, add_ms, format_utc};
 
@@ -208,3 +209,13 @@ impl BootTracker {
         }
     }
 }
+
+persist_newtype!(RangeSet);
+persist_struct!(BootReports {
+    report_numbers,
+    reported_through,
+    has_final_report,
+    report_gap,
+    missed_window_seal
+});
+persist_struct!(BootTracker { reports_by_boot, newest_node_clocks });

@@ -5,6 +5,8 @@ use std::collections::VecDeque;
 
 use meridian_types::{NodeId, StreamId, TenantId, Timestamp};
 
+use crate::codec::{persist_enum, persist_newtype, persist_struct};
+
 /// Maximum number of usage discrepancies that a region keeps. The oldest is dropped first.
 const MAX_RETAINED_DIFFERENCES: usize = 10_000;
 
@@ -66,3 +68,7 @@ impl RecentDiscrepancies {
         self.0.iter()
     }
 }
+
+persist_enum!(ReconciliationCheck { Gateways = 0, Regions = 1, Reports = 2 });
+persist_struct!(UsageDiscrepancy { check, occurred_at, stream, node, message, is_unexplained });
+persist_newtype!(RecentDiscrepancies);

@@ -7,6 +7,7 @@ use meridian_rating::{Day, Meter, UsageQuantity};
 use meridian_types::{Boot, NodeId, Offset, Origin, Partition, RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
 
+use crate::codec::{persist_enum, persist_struct};
 use crate::facts::BillingHistory;
 
 /// An effect of a usage frame on the ledger. No event is emitted for a zero amount.
@@ -189,3 +190,7 @@ impl LedgerWatcher<'_> {
         }
     }
 }
+
+persist_struct!(FramePosition { origin, offset });
+persist_struct!(Adjustment { frame, tenant, meter, window_start, booked_window_start, quantity, reason });
+persist_enum!(AdjustmentReason { Late = 0, AfterRestore = 1, ClockAhead = 2, ClockBehind = 3, SealedAhead = 4 });

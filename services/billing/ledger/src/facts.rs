@@ -2,6 +2,7 @@
 //! streams, organisations, rate cards and invoices. They are applied in number order, whichever lane delivers them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 
 use meridian_rating::{Day, RateCard, RateCardError};
@@ -9,6 +10,9 @@ use meridian_types::{RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
 use meridian_wire::v1::billing_fact::Fact;
 
+use crate::archive::Archive;
+use crate::codec::{Decoder, Persist, persist_struct};
+use crate::invoices::StoredInvoice;
 use crate::organisations::{OrganisationHistory, Organisations};
 
 /// One version of a rate card.
@@ -18,6 +22,12 @@ pub struct CardVersion {
     pub catalog_row: v1::RateCard,
     /// The parsed card, or an error if this release cannot read it.
     pub card: Result<Arc<RateCard>, RateCardError>,
+}
+
+impl CardVersion {
+    fn parse(catalog_row: v1::RateCard) -> Self {
+        Self { card: RateCard::parse(&catalog_row.text).map(Arc::new), catalog_row }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -55,9 +65,9 @@ pub struct BillingHistory {
     lifecycle_events: Vec<LifecycleEvent>,
     organisations: Organisations,
     rate_cards: BTreeMap<String, Vec<CardVersion>>,
-    invoices: Vec<Arc<v1::Invoice>>,
+    invoices: Vec<StoredInvoice>,
     invoice_index_by_number: BTreeMap<String, usize>,
-    invoices_by_organisation: BTreeMap<u64, Vec<Arc<v1::Invoice>>>,
+    invoice_indexes_by_organisation: BTreeMap<u64, Vec<usize>>,
 }
 
 impl BillingHistory {
@@ -142,18 +152,28 @@ impl BillingHistory {
     }
 
     /// All invoices and credit notes, in the order in which they were sealed.
-    pub fn invoices(&self) -> &[Arc<v1::Invoice>] {
+    pub fn invoices(&self) -> &[StoredInvoice] {
         &self.invoices
     }
 
     /// Returns one organisation's invoices and credit notes, in the order in which they were sealed.
-    pub fn invoices_of(&self, organisation: u64) -> &[Arc<v1::Invoice>] {
-        self.invoices_by_organisation.get(&organisation).map_or(&[], Vec::as_slice)
+    pub fn invoices_of(&self, organisation: u64) -> Vec<Arc<v1::Invoice>> {
+        let indexes = self.invoice_indexes_by_organisation.get(&organisation).into_iter().flatten();
+        indexes.map(|index| self.invoices[*index].load()).collect()
     }
 
     /// An invoice or credit note, by its number.
-    pub fn invoice(&self, number: &str) -> Option<&Arc<v1::Invoice>> {
-        self.invoices.get(*self.invoice_index_by_number.get(number)?)
+    pub fn invoice(&self, number: &str) -> Option<Arc<v1::Invoice>> {
+        self.invoices.get(self.invoice_index(number)?).map(StoredInvoice::load)
+    }
+
+    /// Returns the index of an invoice or credit note in [`Self::invoices`].
+    pub fn invoice_index(&self, number: &str) -> Option<usize> {
+        self.invoice_index_by_number.get(number).copied()
+    }
+
+    pub(crate) fn archive_invoices(&mut self, archive: &Archive) -> io::Result<()> {
+        self.invoices.iter_mut().try_for_each(|invoice| invoice.move_to(archive))
     }
 
     /// Whether the billing fact with this number has been received, even if it is not applied yet.
@@ -225,24 +245,22 @@ impl BillingHistory {
             Fact::Organisation(organisation) => self.organisations.put(fact_time, organisation),
             Fact::OrganisationDeleted(id) => self.organisations.delete(fact_time, id),
             Fact::RateCard(catalog_row) => {
-                let card = RateCard::parse(&catalog_row.text).map(Arc::new);
                 self.rate_cards
                     .entry(catalog_row.name.clone())
                     .or_default()
-                    .push(CardVersion { catalog_row, card });
+                    .push(CardVersion::parse(catalog_row));
             }
             Fact::Invoice(invoice) => {
                 if let (v1::invoice::Kind::Invoice, Ok(month)) = (invoice.kind(), invoice.month.parse()) {
                     let fact_time = fact_time.max(Timestamp(invoice.sealed_at_ms));
                     self.organisations.record_sealed_month(fact_time, invoice.organisation_id, month);
                 }
-                let invoice = Arc::new(invoice);
                 self.invoice_index_by_number.insert(invoice.number.clone(), self.invoices.len());
-                self.invoices_by_organisation
+                self.invoice_indexes_by_organisation
                     .entry(invoice.organisation_id)
                     .or_default()
-                    .push(invoice.clone());
-                self.invoices.push(invoice);
+                    .push(self.invoices.len());
+                self.invoices.push(StoredInvoice::new(invoice));
             }
         }
     }
@@ -310,4 +328,37 @@ impl BillingHistory {
 
 fn parse_region_id(id: u32) -> Option<RegionId> {
     u16::try_from(id).ok().map(RegionId)
+}
+
+persist_struct!(RegionHistory { name, metered_since, first_fact, is_removed });
+persist_struct!(LifecycleEvent { fact, region, life });
+persist_struct!(BillingHistory {
+    last_applied_number,
+    pending_facts,
+    metering_config,
+    regions,
+    tenant_names,
+    stream_names,
+    live_streams,
+    stream_regions,
+    lifecycle_events,
+    organisations,
+    rate_cards,
+    invoices,
+    invoice_index_by_number,
+    invoice_indexes_by_organisation,
+});
+
+impl Persist for CardVersion {
+    fn persist(&self, out: &mut Vec<u8>) {
+        self.catalog_row.persist(out);
+    }
+
+    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+        v1::RateCard::restore(input).map(Self::parse)
+    }
+
+    fn heap_bytes(&self) -> usize {
+        self.catalog_row.heap_bytes()
+    }
 }

@@ -12,6 +12,7 @@
 use meridian_rating::UsageQuantity;
 use meridian_types::{StreamId, TenantId, Timestamp};
 
+use crate::codec::{persist_enum, persist_struct};
 use crate::differences::{RecentDiscrepancies, ReconciliationCheck, UsageDiscrepancy};
 use crate::time::{MINUTE_MS, add_ms};
 
@@ -233,3 +234,15 @@ impl ComparisonRound {
         }
     }
 }
+
+persist_enum!(MismatchExemption { MeteringStart = 0, Restore = 1, NodeMissing = 2, EarlierBoots = 3 });
+persist_struct!(MismatchAllowance { bytes, exemption });
+persist_struct!(IngressTotals { logged_bytes, gateway_bytes, allowed_excess_bytes, allowed_deficit_bytes });
+persist_struct!(IngressBalance {
+    current_totals,
+    previous_totals,
+    allowances,
+    predates_metering,
+    needs_comparison
+});
+persist_struct!(GatewayIngressCheck { remaining_exempt_rounds, last_round_at });

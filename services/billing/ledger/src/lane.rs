@@ -3,6 +3,7 @@
 use meridian_types::{Incarnation, Offset, Seq, ShardNo, Timestamp};
 use meridian_wire::v1;
 
+use crate::codec::persist_struct;
 use crate::time::{MINUTE_MS, add_ms};
 
 /// How long a mirror may appear to be ahead of its origin before that is reported. The two are scanned at different
@@ -67,3 +68,15 @@ impl LaneReadingState {
         (new_bytes, unfetched_bytes)
     }
 }
+
+persist_struct!(LaneReadingState {
+    shard,
+    end_offset,
+    appended_bytes,
+    advanced_at,
+    end_offset_samples,
+    is_estimated,
+    stored_bytes,
+    stored_bytes_changed_at,
+    scan_version,
+});

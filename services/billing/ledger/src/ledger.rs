@@ -4,12 +4,17 @@
 //! frames, and frames refer to ids rather than names.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
 
 use meridian_rating::{Meter, Month, UsageQuantity};
 use meridian_types::{Offset, Origin, RegionId, StreamId, TenantId, Timestamp};
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, v1};
+use xxhash_rust::xxh3::xxh3_64;
 
+use crate::archive::Archive;
+use crate::codec::{Decoder, Persist};
 use crate::events::{FramePosition, LedgerEvent, LedgerWatcher, SealedUsage};
 use crate::facts::BillingHistory;
 use crate::region::RegionLedger;
@@ -38,14 +43,14 @@ pub struct DailyUsage {
 }
 
 /// One row of the breakdown of a tenant's monthly usage.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DetailedUsage<'a> {
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DetailedUsage {
     pub region: RegionId,
     /// The stream that the usage belongs to. `None` if there is no such stream, or the month is too old to have
     /// per-stream usage.
     pub stream: Option<StreamId>,
     /// `None` if the usage is not attributed to a principal.
-    pub principal: Option<&'a str>,
+    pub principal: Option<Arc<str>>,
     pub meter: Meter,
     /// The usage in the meter's unit. Always greater than 0.
     pub quantity: UsageQuantity,
@@ -56,11 +61,55 @@ pub struct DetailedUsage<'a> {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Ledger {
     next_offsets: BTreeMap<Origin, Offset>,
+    /// The checksum of the last frame applied from each lane.
+    last_frame_checksums: BTreeMap<Origin, u64>,
     billing_history: BillingHistory,
     pub(crate) regions: BTreeMap<RegionId, RegionLedger>,
+    pub(crate) archive: Option<Archive>,
 }
 
 impl Ledger {
+    /// Returns an empty ledger that can move old data to `archive`.
+    pub fn with_archive(archive: Archive) -> Self {
+        Self { archive: Some(archive), ..Self::default() }
+    }
+
+    /// Moves the invoices, and each region's months before the previous one, from memory to the archive, if the ledger
+    /// has one. The results of queries do not change.
+    ///
+    /// # Errors
+    /// The archive cannot be written. The ledger remains valid.
+    pub fn archive_old_data(&mut self) -> io::Result<()> {
+        let Some(archive) = &self.archive else { return Ok(()) };
+        for region in self.regions.values_mut() {
+            let end = Month::of(region.watermark()).previous();
+            region.accounts.archive_before(end, archive)?;
+            region.streams.archive_before(end, archive)?;
+        }
+        self.billing_history.archive_invoices(archive)
+    }
+
+    /// Whether a read from the archive has failed. Check this after querying a ledger that has an archive: if it is
+    /// set, discard the results and build a new ledger.
+    pub fn is_damaged(&self) -> bool {
+        self.archive.as_ref().is_some_and(Archive::is_damaged)
+    }
+
+    /// Estimates the memory that the ledger uses. Visits the whole ledger, but not its archive.
+    pub fn memory_bytes(&self) -> u64 {
+        self.heap_bytes() as u64
+    }
+
+    /// Returns the lanes from which frames have been applied.
+    pub fn origins(&self) -> impl Iterator<Item = Origin> {
+        self.next_offsets.keys().copied()
+    }
+
+    /// Whether `value` equals the last frame applied from the lane of `origin`.
+    pub fn is_last_frame(&self, origin: Origin, value: &[u8]) -> bool {
+        self.last_frame_checksums.get(&origin) == Some(&xxh3_64(value))
+    }
+
     /// Applies one event of the `system/usage` stream. An offset that was already applied is ignored, and an
     /// undecodable value is recorded as a reconciliation difference.
     ///
@@ -99,13 +148,14 @@ impl Ledger {
             return Err(OutOfOrderError { origin, later_origin: region.last_frame.origin });
         }
         self.next_offsets.insert(origin, Offset(offset.0.saturating_add(1)));
+        self.last_frame_checksums.insert(origin, xxh3_64(value));
         region.advance_to(position);
         match v1::UsageFrame::decode(value).ok().and_then(|frame| frame.frame) {
             Some(Frame::Facts(frame)) => {
                 let invoice_count = self.billing_history.invoices().len();
                 frame.facts.into_iter().for_each(|fact| self.billing_history.add(fact));
                 for invoice in &self.billing_history.invoices()[invoice_count..] {
-                    watcher.notify(|| LedgerEvent::Invoice(invoice.clone()));
+                    watcher.notify(|| LedgerEvent::Invoice(invoice.load()));
                 }
             }
             Some(Frame::Counts(counts)) => region.apply_counts(counts, value.len(), watcher),
@@ -206,7 +256,7 @@ impl Ledger {
     }
 
     /// Returns a tenant's usage in `month` by region, stream, principal and meter. The totals match `daily_usage`.
-    pub fn detailed_usage(&self, tenant: TenantId, month: Month) -> Vec<DetailedUsage<'_>> {
+    pub fn detailed_usage(&self, tenant: TenantId, month: Month) -> Vec<DetailedUsage> {
         let mut daily_usage_rows = Vec::new();
         for (&region, region_ledger) in &self.regions {
             let mut push_row = |stream, principal, meter, quantity| {
@@ -243,5 +293,28 @@ impl Ledger {
     /// Returns the bytes of a tenant's streams that all regions fetched in `month`.
     pub fn transferred_bytes(&self, tenant: TenantId, month: Month) -> UsageQuantity {
         self.regions.values().map(|region| region.accounts.transferred_bytes(tenant, month)).sum()
+    }
+}
+
+impl Persist for Ledger {
+    fn persist(&self, out: &mut Vec<u8>) {
+        self.next_offsets.persist(out);
+        self.last_frame_checksums.persist(out);
+        self.billing_history.persist(out);
+        self.regions.persist(out);
+    }
+
+    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+        Some(Self {
+            next_offsets: Persist::restore(input)?,
+            last_frame_checksums: Persist::restore(input)?,
+            billing_history: Persist::restore(input)?,
+            regions: Persist::restore(input)?,
+            archive: Some(input.archive.clone()),
+        })
+    }
+
+    fn heap_bytes(&self) -> usize {
+        self.billing_history.heap_bytes() + self.regions.heap_bytes()
     }
 }

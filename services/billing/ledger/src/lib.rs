@@ -1,17 +1,21 @@
 //! Aggregates usage frames, decides when usage windows are sealed (made final), and detects counts that disagree. Does
-//! no I/O.
+//! no I/O, except on the [`Archive`] that the caller may provide.
 //!
 //! [`Ledger`] consumes the events of the `system/usage` stream. [`UsageReporter`], [`ShardUsageReader`] and [`UsageWriter`] turn
 //! gateway counts, shard scans and the time into the frames to publish. The crate never reads a clock, and the ledger's
 //! state depends only on how far each lane has been applied. See docs/internals/metering.md for the reasons.
 
 mod accounts;
+mod archive;
+mod archived;
 mod boots;
+mod codec;
 mod differences;
 mod events;
 mod facts;
 mod gateway_check;
 mod id_map;
+mod invoices;
 mod lane;
 mod ledger;
 mod mirror_check;
@@ -23,19 +27,23 @@ mod reconcile;
 mod region;
 mod region_clock;
 mod reporter;
+mod snapshot;
 mod streams;
 mod sums;
 mod time;
 mod usage_writer;
 
+pub use archive::Archive;
 pub use events::{
     Adjustment, AdjustmentReason, FramePosition, LedgerEvent, SealedUsage, UsageAdded, UsageSource,
 };
 pub use facts::{BillingHistory, CardVersion};
+pub use invoices::StoredInvoice;
 pub use ledger::{DailyUsage, DetailedUsage, Ledger, OutOfOrderError};
 pub use organisations::OrganisationHistory;
 pub use reader::ShardUsageReader;
 pub use reporter::{UsageCounts, UsageReporter};
+pub use snapshot::{SNAPSHOT_FORMAT, SnapshotError};
 pub use usage_writer::{UsageWriter, UsageWriterView};
 
 /// The stream of tenant `system` whose events are usage frames.

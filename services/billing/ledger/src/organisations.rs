@@ -7,6 +7,7 @@ use meridian_rating::{Day, Month};
 use meridian_types::{TenantId, Timestamp};
 use meridian_wire::v1;
 
+use crate::codec::{Decoder, Persist, persist_struct};
 use crate::sums::entry_or_default;
 
 /// All versions of an organisation.
@@ -143,5 +144,27 @@ impl Organisations {
                 && (period.started_at >= start || period.ended_at.is_none_or(|until| until > start))
         };
         periods.iter().rev().find(overlaps_day).map(|period| period.organisation_id)
+    }
+}
+
+persist_struct!(OwnershipPeriod { organisation_id, started_at, ended_at });
+persist_struct!(Organisations { by_id, id_by_name, ownership_periods, billed_day_masks });
+
+/// Omits `newest_version`, which shares its memory with the last of `versions`.
+impl Persist for OrganisationHistory {
+    fn persist(&self, out: &mut Vec<u8>) {
+        self.versions.persist(out);
+        self.deleted_at.persist(out);
+        self.tenants.persist(out);
+    }
+
+    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+        let versions = Vec::<(Timestamp, Arc<v1::Organisation>)>::restore(input)?;
+        let (newest_version, (deleted_at, tenants)) = (versions.last()?.1.clone(), Persist::restore(input)?);
+        Some(Self { newest_version, versions, deleted_at, tenants })
+    }
+
+    fn heap_bytes(&self) -> usize {
+        self.newest_version.heap_bytes() + self.versions.heap_bytes() + self.tenants.heap_bytes()
     }
 }

@@ -163,7 +163,7 @@ impl<'a> UsageQuery<'a> {
         {
             for row in ledger.detailed_usage(id, month) {
                 let stream = row.stream.map(|stream| self.facts.stream_label(stream)).unwrap_or_default();
-                let principal = row.principal.unwrap_or_default();
+                let principal = row.principal.as_deref().unwrap_or_default();
                 self.add(
                     UsageLabels { stream: &stream, principal, ..make_labels(first_owner, row.region) },
                     row.meter,

@@ -11,6 +11,7 @@ use meridian_wire::v1;
 
 use crate::accounts::Accounts;
 use crate::boots::{BootTracker, ReportArrival};
+use crate::codec::{Decoder, Persist, persist_struct};
 use crate::differences::{RecentDiscrepancies, ReconciliationCheck, UsageDiscrepancy};
 use crate::events::{AdjustmentReason, FramePosition, LedgerEvent, LedgerWatcher};
 use crate::gateway_check::{GatewayIngressCheck, MismatchExemption};
@@ -457,5 +458,54 @@ impl RegionLedger {
 
     pub fn shard_scanned_through(&self, shard: ShardId) -> Timestamp {
         self.shard_scan_times.get(&shard).copied().unwrap_or_default()
+    }
+}
+
+persist_struct!(MonthTotals { gateway_ingress_bytes, bytes_by_origin });
+persist_struct!(RegionLedger {
+    last_frame,
+    accounts,
+    streams,
+    boots,
+    month_totals,
+    recent_discrepancies,
+    last_lifecycle_fact,
+    reported_through,
+    clock,
+    shard_scan_times,
+    parked_frames,
+    parked_frame_bytes,
+    gateway_check,
+    restored_at,
+    baseline_scan_at,
+    last_clock_warning_times,
+});
+
+impl Persist for TimedFrame {
+    fn persist(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Counts(report) => {
+                None::<ShardId>.persist(out);
+                report.persist(out);
+            }
+            Self::Readings(shard, readings) => {
+                Some(*shard).persist(out);
+                readings.persist(out);
+            }
+        }
+    }
+
+    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+        Some(match Option::<ShardId>::restore(input)? {
+            None => Self::Counts(Persist::restore(input)?),
+            Some(shard) => Self::Readings(shard, Persist::restore(input)?),
+        })
+    }
+
+    fn heap_bytes(&self) -> usize {
+        match self {
+            Self::Counts(report) => report.heap_bytes(),
+            Self::Readings(_, readings) => readings.heap_bytes(),
+        }
     }
 }

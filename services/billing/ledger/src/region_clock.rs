@@ -2,6 +2,7 @@
 
 use meridian_types::Timestamp;
 
+use crate::codec::persist_struct;
 use crate::time::{DAY_MS, MAX_CLOCK_JUMP_MS, MAX_CLOCK_LEAD_MS, add_ms};
 
 /// How long a forward clock jump of more than [`MAX_CLOCK_JUMP_MS`] must persist before it is accepted. The jump is
@@ -85,3 +86,11 @@ impl RegionClock {
         self.unconfirmed_jump_time = None;
     }
 }
+
+persist_struct!(RegionClock {
+    accepted_time,
+    highest_accepted_time,
+    latest_frame_time,
+    last_seal_time,
+    unconfirmed_jump_time,
+});

@@ -1,7 +1,8 @@
 //! A region's usage by stream: lane end offsets and sizes, stream lifetimes, and monthly totals by principal. Every
 //! change is also added to the tenant's totals.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::ops::RangeBounds;
 use std::sync::Arc;
 
@@ -11,6 +12,9 @@ use meridian_types::{
 };
 use meridian_wire::v1;
 
+use crate::archive::Archive;
+use crate::archived::Archived;
+use crate::codec::persist_struct;
 use crate::differences::RecentDiscrepancies;
 use crate::events::UsageSource;
 use crate::gateway_check::{ComparisonRound, IngressBalance};
@@ -43,11 +47,29 @@ struct StreamMonthUsage {
     usage_by_principal: Vec<(Option<Arc<str>>, PrincipalUsage)>,
 }
 
+impl StreamMonthUsage {
+    fn add(&mut self, other: &Self) {
+        self.ingress_bytes += other.ingress_bytes;
+        self.transfer_bytes += other.transfer_bytes;
+        self.storage_changes.add(other.storage_changes);
+        for (name, usage) in &other.usage_by_principal {
+            let sum = entry_or_default(&mut self.usage_by_principal, name.clone());
+            sum.ingress_bytes += usage.ingress_bytes;
+            sum.egress_bytes += usage.egress_bytes;
+            sum.requests += usage.requests;
+        }
+    }
+}
+
+/// One month's usage of a tenant's streams.
+type ArchivedMonth = (Month, Archived<Vec<(StreamId, StreamMonthUsage)>>);
+
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct StreamUsage {
     pub lanes: Vec<((Origin, Partition), LaneReadingState)>,
     created_at: Option<Timestamp>,
     pub deleted_at: Option<Timestamp>,
+    /// For an archived month, only the usage that arrived later.
     months: Vec<(Month, StreamMonthUsage)>,
     ingress_balance: IngressBalance,
 }
@@ -132,6 +154,8 @@ pub(crate) struct UsageByStream {
     /// Interned principal names, shared between rows.
     principals: BTreeSet<Arc<str>>,
     oldest_month_with_detail: Option<Month>,
+    /// A month with late usage is listed repeatedly.
+    archived_months: IdMap<TenantId, Vec<ArchivedMonth>>,
 }
 
 impl UsageByStream {
@@ -301,18 +325,69 @@ impl UsageByStream {
                 .rows
                 .iter_mut()
                 .for_each(|stream| stream.months.retain(|(entry_month, _)| *entry_month >= month));
+            for months in self.archived_months.values_mut() {
+                months.retain(|(entry_month, _)| *entry_month >= month);
+            }
         }
     }
 
+    /// Moves the months before `end` to the archive. An error leaves each tenant either done or unchanged.
+    pub fn archive_before(&mut self, end: Month, archive: &Archive) -> io::Result<()> {
+        let is_old = |(month, _): &(Month, StreamMonthUsage)| *month < end;
+        let old_streams =
+            self.table.range(..).filter(|(_, stream)| stream.months.first().is_some_and(is_old));
+        let old_keys: Vec<StreamKey> = old_streams.map(|(key, _)| *key).collect();
+        for keys in old_keys.chunk_by(|left, right| left.0 == right.0) {
+            let mut rows_by_month: BTreeMap<Month, Vec<(StreamId, StreamMonthUsage)>> = BTreeMap::new();
+            for key in keys {
+                for (month, usage) in self.table.entry(*key).months.iter().filter(|entry| is_old(entry)) {
+                    rows_by_month.entry(*month).or_default().push((key.1, usage.clone()));
+                }
+            }
+            let mut archived_months = Vec::new();
+            for (month, rows) in &rows_by_month {
+                archived_months.push((*month, Archived::store(archive, rows)?));
+            }
+            self.archived_months.entry(keys[0].0).or_default().extend(archived_months);
+            for key in keys {
+                let months = &mut self.table.entry(*key).months;
+                months.retain(|entry| !is_old(entry));
+                months.shrink_to_fit();
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns all usage since `first_month` of the tenant's streams that have archived usage in that period.
+    fn load_months(
+        &self,
+        tenant: TenantId,
+        first_month: Month,
+    ) -> BTreeMap<StreamId, Vec<(Month, StreamMonthUsage)>> {
+        let mut months_by_stream = BTreeMap::new();
+        let archived_months = self.archived_months.get(&tenant).into_iter().flatten();
+        for (month, rows) in archived_months.filter(|(month, _)| *month >= first_month) {
+            for (id, usage) in rows.load() {
+                let months: &mut Vec<(Month, StreamMonthUsage)> =
+                    months_by_stream.entry(id).or_insert_with(|| {
+                        self.table.get(&(tenant, id)).map(|stream| stream.months.clone()).unwrap_or_default()
+                    });
+                entry_or_default(months, *month).add(&usage);
+            }
+        }
+        months_by_stream
+    }
+
     /// Calls `emit_row` with a tenant's usage in `month` for each stream, principal and meter.
-    pub fn for_each_row<'a>(
-        &'a self,
+    pub fn for_each_row(
+        &self,
         tenant: TenantId,
         month: Month,
         accrued_through: Timestamp,
-        emit_row: &mut impl FnMut(Option<StreamId>, Option<&'a str>, Meter, UsageQuantity),
+        emit_row: &mut impl FnMut(Option<StreamId>, Option<Arc<str>>, Meter, UsageQuantity),
     ) {
         let (from, until) = (month.start(), month.end().min(accrued_through));
+        let loaded_months = self.load_months(tenant, month);
         for (key, stream) in self.table.range((tenant, StreamId(0))..=(tenant, StreamId(u64::MAX))) {
             let (_, id) = split_key(*key);
             if let Some(created_at) = stream.created_at {
@@ -320,8 +395,8 @@ impl UsageByStream {
                     stream.deleted_at.unwrap_or(until).min(until).0.saturating_sub(created_at.max(from).0);
                 emit_row(id, None, Meter::Streams, UsageQuantity::from(lifetime_ms / SECOND_MS));
             }
-            let later_months =
-                &stream.months[stream.months.partition_point(|(entry_month, _)| *entry_month < month)..];
+            let months = loaded_months.get(&key.1).unwrap_or(&stream.months);
+            let later_months = &months[months.partition_point(|(entry_month, _)| *entry_month < month)..];
             let stored_bytes: i128 =
                 stream.lanes.iter().map(|(_, marks)| i128::from(marks.stored_bytes)).sum();
             let opening_stored_bytes = stored_bytes
@@ -357,7 +432,6 @@ impl UsageByStream {
                 .max(1);
             let mut unattributed_bytes = month_usage.ingress_bytes;
             for (name, principal_usage) in &month_usage.usage_by_principal {
-                let name = name.as_deref();
                 if name.is_some() {
                     let principal_ingress_bytes = principal_usage
                         .ingress_bytes
@@ -365,13 +439,30 @@ impl UsageByStream {
                         .map_or(principal_usage.ingress_bytes, |principal_ingress_bytes| {
                             principal_ingress_bytes / gateway_ingress
                         });
-                    emit_row(id, name, Meter::Ingress, principal_ingress_bytes.min(unattributed_bytes));
+                    emit_row(
+                        id,
+                        name.clone(),
+                        Meter::Ingress,
+                        principal_ingress_bytes.min(unattributed_bytes),
+                    );
                     unattributed_bytes = unattributed_bytes.saturating_sub(principal_ingress_bytes);
                 }
-                emit_row(id, name, Meter::Egress, principal_usage.egress_bytes);
-                emit_row(id, name, Meter::Requests, principal_usage.requests);
+                emit_row(id, name.clone(), Meter::Egress, principal_usage.egress_bytes);
+                emit_row(id, name.clone(), Meter::Requests, principal_usage.requests);
             }
             emit_row(id, None, Meter::Ingress, unattributed_bytes);
         }
     }
 }
+
+persist_struct!(PrincipalUsage { ingress_bytes, egress_bytes, requests });
+persist_struct!(StreamMonthUsage { ingress_bytes, transfer_bytes, storage_changes, usage_by_principal });
+persist_struct!(StreamUsage { lanes, created_at, deleted_at, months, ingress_balance });
+persist_struct!(StreamTable { rows, index_by_key, keys });
+persist_struct!(UsageByStream {
+    table,
+    pending_ingress_checks,
+    principals,
+    oldest_month_with_detail,
+    archived_months,
+});

@@ -4,6 +4,7 @@
 use meridian_rating::{Meter, UsageQuantity};
 use meridian_types::Timestamp;
 
+use crate::codec::persist_struct;
 use crate::time::SECOND_MS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +46,8 @@ pub(crate) struct LevelChanges {
     time_weighted_sum: i128,
 }
 
+persist_struct!(LevelChanges { net_change, time_weighted_sum });
+
 fn unix_seconds(time: Timestamp) -> i128 {
     i128::from(time.0 / SECOND_MS)
 }
@@ -81,6 +84,8 @@ pub(crate) struct UsageSums {
     /// Changes in stored bytes and stream count, indexed by [`LevelMeter`].
     pub level_changes: [LevelChanges; 2],
 }
+
+persist_struct!(UsageSums { flow_totals, level_changes });
 
 impl UsageSums {
     pub fn add(&mut self, other: &Self) {

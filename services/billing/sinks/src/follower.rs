@@ -107,7 +107,7 @@ impl<'a, S: UsageSource> SinkFollower<'a, S> {
         let delivered_invoices = self.deliverer.position.invoices;
         let invoices = self.facts_reader.facts().invoices().iter().skip(delivered_invoices);
         let entries: Vec<RecordEntry> =
-            invoices.map(|invoice| RecordEntry::Invoice(invoice.number.clone())).collect();
+            invoices.map(|invoice| RecordEntry::Invoice(invoice.load().number.clone())).collect();
         self.send(&extent, &entries, None, |position, through| {
             position.invoices = delivered_invoices + through
         })

@@ -100,7 +100,7 @@ impl ExportRecord {
             RecordEntry::Used(usage_entry) => {
                 (&usage_entry.id, RecordBody::ResolvedUsage(ResolvedUsage::resolve(usage_entry, facts)?))
             }
-            RecordEntry::Invoice(number) => (number, RecordBody::Invoice(facts.invoice(number)?.clone())),
+            RecordEntry::Invoice(number) => (number, RecordBody::Invoice(facts.invoice(number)?)),
         };
         // The Standard Webhooks signature format joins its fields with `.`, so the id must not contain one.
         let id = format!("{}-{id}", cluster.get(..8).unwrap_or(cluster)).replace('.', "_");

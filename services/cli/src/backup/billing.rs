@@ -88,7 +88,7 @@ pub async fn list_invoices(args: InvoicesArgs) -> Outcome {
         .invoices()
         .iter()
         .rev()
-        .map(|document| meridian_invoice::to_summary(document))
+        .map(|document| meridian_invoice::to_summary(&document.load()))
         .collect();
     match args.source.json {
         true => summaries.iter().try_for_each(|invoice| output::print_json(&page::summary_json(invoice)))?,
@@ -109,8 +109,9 @@ pub async fn show_invoice(args: InvoiceArgs) -> Outcome {
     let (ledger, backup_month) = load_ledger(&args.source, args.backup).await?;
     let result = meridian_invoice::find_invoice(&ledger, &args.selector.to_ref(), backup_month);
     let invoice = result.map_err(|error| Failure::bad_input(rewrite_to_backup_commands(&error.message)))?;
-    let documents = ledger.billing_history().invoices_of(invoice.organisation_id).iter();
-    let credit_notes = documents.filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
+    let documents = ledger.billing_history().invoices_of(invoice.organisation_id);
+    let credit_notes =
+        documents.iter().filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
     let credit_notes: Vec<_> = credit_notes.map(|note| meridian_invoice::to_summary(note)).collect();
     args.output.render(&invoice, &credit_notes)
 }

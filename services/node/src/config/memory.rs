@@ -75,7 +75,7 @@ impl NodeConfig {
     /// - two copies of in-flight deliveries (read and sent), the excess of batches delivered in parts, and responses
     ///   cached for other readers of the same stream;
     /// - the first batches of publishers that are waiting for quota;
-    /// - usage frames being written to and read from the log, but not the ledger;
+    /// - usage frames being written to and read from the log. The running node adds the ledger's size to its metric;
     /// - the keys of latest-by-key readers;
     /// - consumer groups and work queues, with their pending log writes;
     /// - each connection's window (also while it is being rejected), each request's HTTP/2 response buffer, and each

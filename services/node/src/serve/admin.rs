@@ -271,7 +271,7 @@ async fn start_catalog_raft(State(admin): State<AdminState>) -> impl IntoRespons
     }
 }
 
-/// Updates the memory bound metric whenever nodes join or leave.
+/// Updates the memory bound metric whenever nodes join or leave. Metering adds the ledger's share to the same gauge.
 pub(super) async fn update_memory_bound_metric(
     config: NodeConfig,
     region: Region,
@@ -280,7 +280,7 @@ pub(super) async fn update_memory_bound_metric(
 ) {
     let (mut changed, mut catalog_changed) = (region.watch_placement(), catalog.watch_applied());
     let remote_nodes = remote_nodes_lookup(config.node.region.clone(), catalog.clone());
-    let mut reported_size = None;
+    let (mut reported_size, mut reported_bytes) = (None, 0);
     loop {
         let region_peers = region.placement().nodes().count().saturating_sub(1);
         let remote_node_count = remote_nodes().len();
@@ -296,7 +296,8 @@ pub(super) async fn update_memory_bound_metric(
         };
         if reported_size.replace(size) != Some(size) {
             let memory_bound = config.memory_bound_for(size);
-            metrics.memory_bound_bytes.set(i64::try_from(memory_bound.0).unwrap_or(i64::MAX));
+            let bytes = i64::try_from(memory_bound.0).unwrap_or(i64::MAX).min(i64::MAX / 2);
+            metrics.memory_bound_bytes.inc_by(bytes - std::mem::replace(&mut reported_bytes, bytes));
             tracing::info!(%memory_bound, region_peers, remote_node_count, "memory is bounded by the configured limits");
         }
         let changed = tokio::select! {

@@ -91,7 +91,7 @@ pub(super) fn build_services(
         },
     );
     let groups = GroupManager::new(gateway.clone(), limits.group_bytes.0);
-    Admin::new(groups, Billing::new(UsageMeter::new(gateway)))
+    Admin::new(groups, Billing::new(UsageMeter::new(gateway, node.config.data_dir())))
 }
 
 /// The environment label for the console, if one is configured.

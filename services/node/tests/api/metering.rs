@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use meridian_ledger::{Archive, Ledger, SnapshotError};
 use meridian_node::config::Span;
 use meridian_sdk::{Admin, Client, ClientOptions, SdkError};
-use meridian_types::{Clock as _, Cursor};
+use meridian_types::{Clock as _, Cursor, Offset, Origin, RegionId};
 use meridian_wire::v1::subscribe_response::Response;
 use meridian_wire::v1::usage_frame::Frame;
 use meridian_wire::{Message as _, Reason, v1};
@@ -239,6 +240,72 @@ async fn restart_neither_loses_nor_duplicates_usage() {
     assert_eq!(total_usage(&us_admin, "orders", "egress").await, expected_egress);
     wait_until("the other region has what was saved", async || !saved_reports_path.exists()).await;
     assert_no_alarm(&us_admin).await;
+}
+
+/// Starts metering on a new node, and stops the node once it has saved a snapshot of its ledger.
+async fn stopped_node_with_snapshot() -> TestNode {
+    let mut node = TestNode::start_mid_month(|_| {}).await;
+    let admin = admin_client(&node);
+    wait_until("metering begins", async || admin.start_metering(METERING_WINDOW).await.is_ok()).await;
+    wait_until("the snapshot is saved", async || node.config.file.with_file_name("ledger-snapshot").exists())
+        .await;
+    wait_until("the memory bound includes the ledger", async || {
+        let ledger_bytes = node.read_metric("meridian_ledger_memory_bytes").await;
+        let bound_bytes = node.read_metric("meridian_memory_bound_bytes").await;
+        ledger_bytes > 0 && bound_bytes >= node.config.memory_bound().0 + ledger_bytes
+    })
+    .await;
+    node.request_stop();
+    node.wait_stopped().await;
+    node
+}
+
+/// Restarts the node, and returns the rows of its first usage response.
+async fn usage_after_restart(node: &mut TestNode) -> Vec<v1::UsageRow> {
+    node.restart().await;
+    let (admin, mut rows) = (admin_client(node), None);
+    wait_until("usage is served", async || {
+        rows = admin.usage(Default::default()).await.ok().map(|response| response.rows);
+        rows.is_some()
+    })
+    .await;
+    rows.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restart_resumes_from_the_ledger_snapshot() {
+    let mut node = stopped_node_with_snapshot().await;
+    // A node that ignores its snapshot starts a new archive. One that uses it only appends.
+    let archive_path = node.config.file.with_file_name("ledger-archive");
+    let archive = [std::fs::read(&archive_path).unwrap(), b"appended before a crash".to_vec()].concat();
+    std::fs::write(&archive_path, &archive).unwrap();
+    usage_after_restart(&mut node).await;
+    assert!(std::fs::read(&archive_path).unwrap().starts_with(&archive));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_of_other_usage_frames_is_ignored() {
+    let mut node = stopped_node_with_snapshot().await;
+    let [snapshot_path, archive_path] =
+        ["ledger-snapshot", "ledger-archive"].map(|name| node.config.file.with_file_name(name));
+    let archive = Archive::new(std::fs::File::options().read(true).write(true).open(archive_path).unwrap());
+    let Err(SnapshotError::Foreign(source)) =
+        Ledger::from_snapshot(&std::fs::read(&snapshot_path).unwrap(), "", &archive)
+    else {
+        panic!("the snapshot does not name its source");
+    };
+    let at_ms = MidMonthClock.now().0;
+    let rows = vec![v1::CountedRow { tenant: 1, egress_bytes: 1 << 40, ..Default::default() }];
+    let counts =
+        v1::NodeCounts { node: 1, boot: 1, number: 1, window_ms: at_ms, at_ms, rows, ..Default::default() };
+    let frame = v1::UsageFrame { frame: Some(Frame::Counts(counts)) }.encode_to_vec();
+    let mut ledger = Ledger::with_archive(archive);
+    ledger.apply(Origin::first(RegionId(1)), Offset::ZERO, &frame).unwrap();
+    assert_eq!(ledger.tenants().len(), 1);
+    std::fs::write(&snapshot_path, ledger.snapshot(&source).unwrap()).unwrap();
+
+    let rows = usage_after_restart(&mut node).await;
+    assert!(rows.iter().all(|row| !row.counted.contains_key("egress")), "{rows:?}");
 }
 
 /// The time of the first usage reading in `system/usage` that shows a lane of `bytes` bytes.

@@ -109,14 +109,14 @@ metrics! {
         stream_delivered_events: Family<StreamLabel, Counter>, "Events delivered to subscribers for each of the 100 busiest streams";
         stream_delivered_bytes: Family<StreamLabel, Counter>, "Bytes of batches delivered to subscribers for each of the 100 busiest streams";
 
-        quota_limited: Family<QuotaLabel, Counter>, "Seconds since this region's oldest unsealed (not yet final) usage window ended. Reported by one \
-         node per region";
+        quota_limited: Family<QuotaLabel, Counter>, "Requests, batches and connections that a quota throttled or rejected on this node";
         quota_waited_seconds: Family<QuotaLabel, Counter<f64, AtomicU64>>, "Seconds that clients were throttled by a quota on this node";
         quota_used_ratio: GaugeSet<QuotaLabel, f64>, "Fraction of a quota limit in use, in this region or in the cluster (1 is 100%). Reported for \
          the 100 limits with the highest usage";
 
-        usage_unsealed_seconds: MaybeGauge, "Unexplained differences that usage reconciliation found in the last 24 hours. Reported by the \
-         node that finalises usage";
+        usage_unsealed_seconds: MaybeGauge, "Seconds since this region's oldest unsealed (not yet final) usage window ended. Reported by one \
+         node per region";
+        ledger_memory_bytes: Gauge, "Estimated memory used by this node's usage totals and billing history";
         usage_reports_waiting: Gauge, "Usage reports that this node has not yet been able to write to the log";
         usage_differences: GaugeSet<CheckLabel, u64>, "Unexplained differences that usage reconciliation found in the last 24 hours. Reported by the \
          node that seals windows";
@@ -202,7 +202,7 @@ metrics! {
         tls_handshakes: Family<ListenerLabel, Counter>, "Completed TLS handshakes";
         tls_refused_handshakes: Family<ListenerLabel, Counter>, "Connections rejected because of their certificate, or because only one side used TLS";
 
-        memory_bound_bytes: Gauge, "Upper bound on the process's memory in bytes, computed from the configured limits";
+        memory_bound_bytes: Gauge, "Upper bound on the process's memory in bytes, computed from the configured limits and the size of the ledger";
         process_cpu_seconds: Counter<f64, AtomicU64>, "User and system CPU time used by the process, in seconds";
         process_resident_memory_bytes: MaybeGauge, "Resident memory of the process in bytes";
         process_virtual_memory_bytes: MaybeGauge, "Virtual memory of the process in bytes";

@@ -208,7 +208,7 @@ proptest! {
         notes in prop::collection::vec((0..8u32, prop::option::of(1..400u32)), 0..6),
     ) {
         let (mut cluster, _) = cluster_with_two_invoices();
-        let mut documents = vec![v1::Invoice::clone(cluster.ledger.billing_history().invoice(number).unwrap())];
+        let mut documents = vec![v1::Invoice::clone(&cluster.ledger.billing_history().invoice(number).unwrap())];
         prop_assert!(parse_cents(&documents[0].total) > 0);
         for (index, (line, amount)) in notes.into_iter().chain([(0, None)]).enumerate() {
             let amount_text = amount.map(|cents| format!("{}.{:02}", cents / 100, cents % 100)).unwrap_or_default();

@@ -172,6 +172,7 @@ proptest! {
         let mut unbilled_requests = run_steps(&mut cluster, &steps);
         let mut balances: BTreeMap<_, i64> = BTreeMap::new();
         for document in cluster.ledger.billing_history().invoices() {
+            let document = &*document.load();
             for line in &document.lines {
                 let line_month = line.first_day[..7].to_owned();
                 for share in &line.shares {

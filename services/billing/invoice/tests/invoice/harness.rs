@@ -1,7 +1,7 @@
 //! A simulated two-region cluster that only produces the frames of the `system/usage` stream.
 
 use meridian_invoice::{check_sealable, credit_note, draft_invoice, seal};
-use meridian_ledger::{Ledger, LedgerEvent};
+use meridian_ledger::{Archive, Ledger, LedgerEvent};
 use meridian_rating::{Day, Month};
 use meridian_types::{Incarnation, Offset, Origin, RegionId, Timestamp};
 use meridian_wire::v1::billing_fact::Fact;
@@ -130,8 +130,9 @@ impl TestCluster {
     /// Creates a cluster on 1 January with one organisation, `acme` (id 1). The organisation owns the tenants `shop`
     /// and `search`, and uses the rate card `card`, stored under the name `list`.
     pub fn new(card: &str) -> Self {
+        let ledger = Ledger::with_archive(Archive::new(std::io::Cursor::new(Vec::<u8>::new())));
         let mut cluster =
-            Self { now: day_start("01-01"), live_regions: vec![US, EU_INDEX], ..Self::default() };
+            Self { ledger, now: day_start("01-01"), live_regions: vec![US, EU_INDEX], ..Self::default() };
         cluster
             .add_billing_fact(Fact::Metering(v1::Metering { since_ms: cluster.now.0, window_ms: HOUR_MS }));
         for (id, name) in [(1, "us"), (2, "eu")] {
@@ -164,6 +165,8 @@ impl TestCluster {
         self.ledger
             .apply(origin(region), Offset(self.frames_by_region[region].len() as u64), &value)
             .unwrap();
+        // As on a node. The ledgers that replay invoices have no archive, and must agree with this one.
+        self.ledger.archive_old_data().unwrap();
         self.frames_by_region[region].push(value);
     }
 

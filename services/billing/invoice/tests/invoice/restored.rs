@@ -26,7 +26,8 @@ amount = 15
 /// Restores organisation `id` of `original_cluster` into a new cluster, where its id is 2.
 fn restore(original_cluster: &TestCluster, id: u64, day: &str) -> TestCluster {
     let facts = original_cluster.ledger.billing_history();
-    let invoices = facts.invoices_of(id).iter().map(AsRef::as_ref);
+    let invoices = facts.invoices_of(id);
+    let invoices = invoices.iter().map(AsRef::as_ref);
     let opening_balance =
         opening_balance(facts.organisation(id).unwrap().newest_version(), invoices).unwrap();
     let mut restored_cluster = new_cluster();

@@ -115,7 +115,7 @@ fn replay_reports_differing_line() {
 #[test]
 fn each_line_is_the_sum_of_its_frames() {
     let (cluster, february) = cluster_with_two_invoices();
-    let january = cluster.ledger.billing_history().invoices()[0].as_ref().clone();
+    let january = cluster.ledger.billing_history().invoices()[0].load().as_ref().clone();
     for invoice in [&january, &february] {
         for line_number in &invoice.lines {
             let response = explain_line(&cluster, invoice, line_number.number, 0, "");

@@ -29,7 +29,7 @@ fn applies_facts_in_order_and_once() {
         (facts.last_applied_number(), facts.tenant_name(SHOP_TENANT), facts.invoices_of(4).len()),
         (3, Some("shop"), 1)
     );
-    assert_eq!(ledger.events, [LedgerEvent::Invoice(facts.invoice("INV-000001").unwrap().clone())]);
+    assert_eq!(ledger.events, [LedgerEvent::Invoice(facts.invoice("INV-000001").unwrap())]);
 }
 
 #[test]

@@ -10,4 +10,5 @@ mod reconcile;
 mod regions;
 mod sim_cluster;
 mod simulation;
+mod snapshots;
 mod usage;

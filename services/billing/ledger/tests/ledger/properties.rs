@@ -10,6 +10,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use crate::fixtures::*;
+use crate::snapshots::{archive_of, assert_same_results, months_from_march, save_and_restore};
 
 fn any_number() -> impl Strategy<Value = u64> {
     prop_oneof![6 => 0..5_u64, 3 => 0..1_000_u64, 1 => select(vec![u64::MAX, u64::MAX - 1, 1 << 63])]
@@ -114,5 +115,28 @@ proptest! {
         ledger.seal_and_write(US, APRIL_START_MS, []);
         prop_assert_eq!(ledger.daily_usage(US, Meter::Storage, MARCH_START_MS), expected);
         ledger.check_invariants();
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(50))]
+
+    /// Each round ends with a seal in July, so the next round's frames are late usage for archived months.
+    #[test]
+    fn archiving_changes_no_result(rounds in vec(vec((select(vec![US, EU]), any_frame()), 0..12), 1..4)) {
+        let archive = archive_of(&[]);
+        let mut ledger = TestLedger { inner: Ledger::with_archive(archive.clone()), events: Vec::new() };
+        let mut expected = TestLedger::default();
+        for frames in &rounds {
+            for ledger in [&mut ledger, &mut expected] {
+                frames.iter().for_each(|(origin, value)| ledger.write_value(*origin, value));
+                ledger.seal_and_write(US, MARCH_START_MS + 125 * DAY_MS, []);
+                ledger.seal_and_write(EU, MARCH_START_MS + 125 * DAY_MS, []);
+            }
+            assert_same_results(&ledger.inner, &expected.inner, months_from_march(5));
+            save_and_restore(&mut ledger.inner, &archive);
+        }
+        assert_same_results(&ledger.inner, &expected.inner, months_from_march(5));
+        prop_assert_eq!(ledger.events, expected.events);
     }
 }

@@ -2,7 +2,7 @@
 
 use meridian_access::Resource;
 use meridian_invoice::LineExplainer;
-use meridian_ledger::Ledger;
+use meridian_ledger::{Ledger, StoredInvoice};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::requests::{
@@ -13,16 +13,8 @@ use crate::billing::state::Billing;
 use crate::billing::visibility::billing_view;
 use meridian_reads::local_replicas::run_blocking;
 
-/// Whether a sealed invoice or credit note matches the request's filters and is visible to the caller.
-fn matches_list_request(
-    invoice: &v1::Invoice,
-    request: &v1::ListInvoicesRequest,
-    view: &BillingView,
-) -> bool {
-    let matches_filter = |filter: &str, value: &str| filter.is_empty() || filter == value;
-    view.can_view_organisation(invoice.organisation_id)
-        && matches_filter(&request.organisation, &invoice.organisation)
-        && matches_filter(&request.month, &invoice.month)
+fn matches_filter(filter: &str, value: &str) -> bool {
+    filter.is_empty() || filter == value
 }
 
 /// Returns one page of invoices. The token is the number of the page's first invoice, so newly sealed invoices do not
@@ -32,19 +24,28 @@ fn list_invoice_page(
     request: &v1::ListInvoicesRequest,
     view: &BillingView,
 ) -> Result<v1::ListInvoicesResponse, ApiError> {
-    let page_token = &request.page_token;
-    let rows = ledger
-        .billing_history()
-        .invoices()
-        .iter()
-        .rev()
-        .map(AsRef::as_ref)
-        .filter(|invoice| matches_list_request(invoice, request, view));
+    let (page_token, history) = (&request.page_token, ledger.billing_history());
+    let end = match page_token.as_str() {
+        "" => history.invoices().len(),
+        number => history.invoice_index(number).ok_or_else(invalid_page_token)? + 1,
+    };
+    // Filter by organisation first, to avoid reading other organisations' invoices from disk.
+    let may_match = |stored: &&StoredInvoice| {
+        view.can_view_organisation(stored.organisation_id)
+            && history.organisation(stored.organisation_id).is_none_or(|organisation| {
+                let mut versions = organisation.versions().iter();
+                versions.any(|(_, version)| matches_filter(&request.organisation, &version.name))
+            })
+    };
+    let rows = history.invoices()[..end].iter().rev().filter(may_match).map(StoredInvoice::load);
+    let rows = rows.filter(|invoice| {
+        matches_filter(&request.organisation, &invoice.organisation)
+            && matches_filter(&request.month, &invoice.month)
+    });
     let rows = rows.skip_while(|invoice| !page_token.is_empty() && invoice.number != *page_token);
+    let summaries = rows.map(|invoice| meridian_invoice::to_summary(&invoice));
     let (invoices, next_page_token) =
-        paginate(rows.map(meridian_invoice::to_summary), (request.page_size, MAX_PAGE_SIZE), |invoice| {
-            invoice.number.clone()
-        });
+        paginate(summaries, (request.page_size, MAX_PAGE_SIZE), |invoice| invoice.number.clone());
     if invoices.is_empty() && !page_token.is_empty() {
         return Err(invalid_page_token());
     }
@@ -115,9 +116,10 @@ impl Billing {
                 let month = parse_month(&invoice.month)?;
                 invoice = meridian_invoice::final_draft(ledger, invoice.organisation_id, month)?;
             }
-            let org_invoices = ledger.billing_history().invoices_of(invoice.organisation_id).iter();
-            let credit_note_summaries =
-                org_invoices.filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
+            let org_invoices = ledger.billing_history().invoices_of(invoice.organisation_id);
+            let credit_note_summaries = org_invoices
+                .iter()
+                .filter(|note| !invoice.number.is_empty() && note.corrects == invoice.number);
             let credit_note_summaries =
                 credit_note_summaries.map(|note| meridian_invoice::to_summary(note)).collect();
             Ok((invoice, credit_note_summaries))
@@ -163,11 +165,9 @@ impl Billing {
             );
             return Err(ApiError::new(Reason::MonthOpen, message));
         }
-        let (ledger, ()) = self
-            .meter()
-            .replay_ledger(sealed_invoice.cut.clone().unwrap_or_default(), (), |(), _| ())
-            .await?;
-        run_blocking(move || Ok(meridian_invoice::replay(&ledger, &sealed_invoice))).await
+        let cut = sealed_invoice.cut.clone().unwrap_or_default();
+        let recompute = |invoice: v1::Invoice, ledger: &Ledger| meridian_invoice::replay(ledger, &invoice);
+        self.meter().replay_ledger(cut, sealed_invoice, |_, _| (), recompute).await
     }
 
     pub(super) async fn list_line_frames(
@@ -178,8 +178,8 @@ impl Billing {
             Ok((LineExplainer::new(ledger, &invoice, &request)?, invoice.cut.unwrap_or_default()))
         });
         let (explainer, cut) = invoice_lookup.await?;
-        let (ledger, explainer) =
-            self.meter().replay_ledger(cut, explainer, LineExplainer::on_ledger_entry).await?;
-        run_blocking(move || Ok(explainer.finish(&ledger))).await
+        self.meter()
+            .replay_ledger(cut, explainer, LineExplainer::on_ledger_entry, LineExplainer::finish)
+            .await
     }
 }

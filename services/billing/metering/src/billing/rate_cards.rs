@@ -139,13 +139,12 @@ impl Billing {
             return Ok(v1::ListRateCardsResponse::default());
         }
         let rate_card_lookup = self.meter().with_fresh_ledger(move |ledger| {
-            let uses_card = |invoice: &v1::Invoice| {
-                view.can_view_organisation(invoice.organisation_id)
-                    && invoice.rate_card == name
-                    && invoice.rate_card_version == version
-            };
+            let invoices = ledger.billing_history().invoices().iter();
             let is_visible = view.is_unrestricted()
-                || ledger.billing_history().invoices().iter().map(AsRef::as_ref).any(uses_card);
+                || invoices
+                    .filter(|stored| view.can_view_organisation(stored.organisation_id))
+                    .map(|stored| stored.load())
+                    .any(|invoice| invoice.rate_card == name && invoice.rate_card_version == version);
             ledger
                 .billing_history()
                 .card_version(&name, version)

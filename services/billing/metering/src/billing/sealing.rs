@@ -151,9 +151,10 @@ impl SealBatch {
         now: Timestamp,
     ) -> Result<usize, ApiError> {
         let id = row.organisation.id;
-        let (month, mut org_invoices) =
-            (seal_request.month.to_string(), ledger.billing_history().invoices_of(id).iter());
+        let (month, org_invoices) =
+            (seal_request.month.to_string(), ledger.billing_history().invoices_of(id));
         if let Some(sealed_invoice) = org_invoices
+            .iter()
             .find(|existing| existing.kind() == v1::invoice::Kind::Invoice && existing.month == month)
         {
             if seal_request.is_final && !sealed_invoice.is_final {

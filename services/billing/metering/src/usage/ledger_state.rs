@@ -1,6 +1,7 @@
 //! Holds the ledger that a node has built from the usage stream, and the signals for its metering tasks.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -26,6 +27,8 @@ pub struct LedgerSync {
 /// The ledger and the signals shared by the metering tasks.
 #[derive(Default)]
 pub struct LedgerState {
+    /// The node's data directory, which holds the ledger's snapshot and archive.
+    pub data_dir: PathBuf,
     /// The node's usage ledger. It is empty until first needed, and only one task writes to it.
     pub ledger: Arc<RwLock<Ledger>>,
     /// Number of times a ledger sync has been requested.

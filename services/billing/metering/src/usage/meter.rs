@@ -1,6 +1,7 @@
 //! Defines `UsageMeter`, the state of the metering service. Most of its methods are in the sibling modules.
 
 use std::ops::Deref;
+use std::path::PathBuf;
 
 use meridian_gateway::Gateway;
 use meridian_reads::context::NodeContext;
@@ -17,8 +18,8 @@ pub struct UsageMeter {
 }
 
 impl UsageMeter {
-    pub fn new(gateway: Gateway) -> Self {
-        Self { gateway, ledger_state: ErasedArc::new(LedgerState::default()) }
+    pub fn new(gateway: Gateway, data_dir: PathBuf) -> Self {
+        Self { gateway, ledger_state: ErasedArc::new(LedgerState { data_dir, ..LedgerState::default() }) }
     }
 
     /// Returns the same service, acting for the caller of `gateway`.

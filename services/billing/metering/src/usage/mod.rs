@@ -6,6 +6,8 @@
 
 mod counter_reports;
 mod ledger;
+mod ledger_files;
+mod ledger_reader;
 pub mod ledger_state;
 pub mod meter;
 mod pending_reports;

@@ -5,6 +5,7 @@ use meridian_ledger::{Ledger, LedgerEvent};
 use meridian_types::{Lane, Offset, Origin};
 use meridian_wire::{ApiError, Reason, v1};
 
+use crate::usage::ledger_files::{ArchivePacer, archive_old_data, temporary_ledger};
 use crate::usage::meter::UsageMeter;
 use crate::usage::writing::{METERING_RETRY_INTERVAL, MeteringContext, not_metered_error};
 use meridian_reads::lane_read::{LaneBatch, damaged_batch_error};
@@ -26,6 +27,10 @@ pub(super) struct LaneChunk {
 }
 
 impl LaneChunk {
+    pub fn byte_count(&self) -> usize {
+        self.batches.iter().map(|batch| batch.batch.len()).sum()
+    }
+
     /// Passes each event value in the chunk to `apply`, stopping if `apply` returns `false`. Returns whether all values
     /// were accepted. May be slow.
     ///
@@ -87,16 +92,17 @@ impl UsageMeter {
     }
 
     /// Rebuilds the ledger from the start of the usage stream up to `cut`, which has one end offset per lane. `observe`
-    /// is called with each ledger event.
+    /// is called with each ledger event, and `finish` with the complete ledger. The node's snapshot is not used.
     ///
     /// # Errors
     /// NOT_READY if this region does not have all those frames yet. Also NOT_METERED, SHARD_UNREACHABLE and DAMAGED.
-    pub(crate) async fn replay_ledger<W: Send + 'static>(
+    pub(crate) async fn replay_ledger<W: Send + 'static, T: Send + 'static>(
         &self,
         cut: v1::UsageCut,
         observer: W,
         observe: fn(&mut W, LedgerEvent),
-    ) -> Result<(Ledger, W), ApiError> {
+        finish: fn(W, &Ledger) -> T,
+    ) -> Result<T, ApiError> {
         self.check_readable()?;
         let context = MeteringContext::from_catalog(&self.catalog().state()).ok_or_else(not_metered_error)?;
         let mut lane_end_offsets = Vec::new();
@@ -108,11 +114,14 @@ impl UsageMeter {
         // Keep the lock guard with the ledger, so that the blocking thread still holds the lock if the caller is
         // cancelled.
         let rebuild_guard = self.ledger_state().rebuild_lock.clone().lock_owned().await;
-        let mut replay_state = (Ledger::default(), observer, rebuild_guard);
+        let (data_dir, mut archive_pacer) = (self.ledger_state().data_dir.clone(), ArchivePacer::default());
+        let mut replay_state =
+            run_blocking(move || Ok((temporary_ledger(&data_dir), observer, rebuild_guard))).await?;
         for (origin, end) in lane_end_offsets {
             let mut next_offset = Offset::ZERO;
             while let Some(chunk) = self.read_usage_chunk(context.lane(origin), next_offset, end).await? {
                 next_offset = chunk.next_offset;
+                let is_archiving_due = archive_pacer.is_due_after(chunk.byte_count());
                 let apply_chunk = move || {
                     let (ledger, observer, _) = &mut replay_state;
                     let apply_result = chunk.apply_all(|origin, offset, value| {
@@ -120,6 +129,9 @@ impl UsageMeter {
                             .apply_with_watcher(origin, offset, value, &mut |entry| observe(observer, entry))
                             .is_ok()
                     });
+                    if is_archiving_due {
+                        archive_old_data(ledger);
+                    }
                     Ok(apply_result.map(|is_in_order| is_in_order.then_some(replay_state)))
                 };
                 replay_state = run_blocking(apply_chunk).await??.ok_or_else(out_of_order_error)?;
@@ -128,7 +140,11 @@ impl UsageMeter {
                 return Err(self.incomplete_cut_error(origin, next_offset, end));
             }
         }
-        Ok((replay_state.0, replay_state.1))
+        let finish_replay = move || {
+            let (ledger, observer, _rebuild_guard) = replay_state;
+            Ok(query_ledger(&ledger, |ledger| finish(observer, ledger)))
+        };
+        run_blocking(finish_replay).await?
     }
 
     fn incomplete_cut_error(&self, origin: Origin, available_end: Offset, required_end: Offset) -> ApiError {
@@ -141,6 +157,16 @@ impl UsageMeter {
         );
         ApiError::new(Reason::NotReady, message).retry_after(METERING_RETRY_INTERVAL)
     }
+}
+
+/// Runs `query`, and discards its result if it could not read the ledger's archive.
+pub(super) fn query_ledger<T>(ledger: &Ledger, query: impl FnOnce(&Ledger) -> T) -> Result<T, ApiError> {
+    let result = query(ledger);
+    if ledger.is_damaged() {
+        let message = "this node's cache of usage totals is unreadable, and will be rebuilt; try again";
+        return Err(ApiError::new(Reason::NotReady, message).retry_after(METERING_RETRY_INTERVAL));
+    }
+    Ok(result)
 }
 
 /// Builds the internal error for usage frames that a ledger rejects as out of order during a replay from the start,

@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
+use crate::usage::ledger_reader::LedgerReader;
 use crate::usage::meter::UsageMeter;
 use crate::usage::writing::MeteringContext;
 
@@ -32,7 +33,7 @@ impl UsageMeter {
             Box::pin(async {
                 _ = readings_tx.send(self.run_reading_loop(&context, &saved_reports_sent).await)
             }),
-            Box::pin(self.run_ledger_reader(&context)),
+            Box::pin(LedgerReader::run(&self, &context)),
             Box::pin(self.run_usage_writer(&context)),
         );
     }

@@ -1,0 +1,70 @@
+//! A sealed invoice or credit note in the billing history, either in memory or in the archive.
+
+use std::io;
+use std::sync::Arc;
+
+use meridian_wire::v1;
+
+use crate::archive::Archive;
+use crate::archived::Archived;
+use crate::codec::{Decoder, Persist, persist_struct};
+
+#[derive(Clone, Debug, PartialEq)]
+enum Document {
+    InMemory(Arc<v1::Invoice>),
+    Archived(Archived<Arc<v1::Invoice>>),
+}
+
+/// A sealed invoice or credit note, which may have to be read from disk.
+#[derive(Clone, Debug, PartialEq)]
+pub struct StoredInvoice {
+    pub organisation_id: u64,
+    document: Document,
+}
+
+impl StoredInvoice {
+    pub(crate) fn new(invoice: v1::Invoice) -> Self {
+        Self { organisation_id: invoice.organisation_id, document: Document::InMemory(Arc::new(invoice)) }
+    }
+
+    pub fn load(&self) -> Arc<v1::Invoice> {
+        match &self.document {
+            Document::InMemory(invoice) => invoice.clone(),
+            Document::Archived(invoice) => invoice.load(),
+        }
+    }
+
+    pub(crate) fn move_to(&mut self, archive: &Archive) -> io::Result<()> {
+        if let Document::InMemory(invoice) = &self.document {
+            self.document = Document::Archived(Archived::store(archive, invoice)?);
+        }
+        Ok(())
+    }
+}
+
+persist_struct!(StoredInvoice { organisation_id, document });
+
+impl Persist for Document {
+    fn persist(&self, out: &mut Vec<u8>) {
+        matches!(self, Self::Archived(_)).persist(out);
+        match self {
+            Self::InMemory(invoice) => invoice.persist(out),
+            Self::Archived(invoice) => invoice.persist(out),
+        }
+    }
+
+    fn restore(input: &mut Decoder<'_>) -> Option<Self> {
+        if bool::restore(input)? {
+            Persist::restore(input).map(Self::Archived)
+        } else {
+            Persist::restore(input).map(Self::InMemory)
+        }
+    }
+
+    fn heap_bytes(&self) -> usize {
+        match self {
+            Self::InMemory(invoice) => invoice.heap_bytes(),
+            Self::Archived(_) => 0,
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! The ledger's snapshot and archive in the node's data directory. All functions block.
+//!
+//! Both files are caches of `system/usage`, so a failure to read or write them is logged but fails no request.
+
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use meridian_files::{ReadAccess, replace_atomically};
+use meridian_ledger::{Archive, Ledger};
+
+#[derive(Clone)]
+pub(super) struct LedgerFiles {
+    snapshot_path: PathBuf,
+    archive_path: PathBuf,
+    /// Identifies the usage stream and this release. Another release may count the same frames differently, for
+    /// example because it does not know a kind of frame.
+    source: String,
+}
+
+impl LedgerFiles {
+    pub fn new(data_dir: &Path, stream: &str) -> Self {
+        Self {
+            snapshot_path: data_dir.join("ledger-snapshot"),
+            archive_path: data_dir.join("ledger-archive"),
+            source: format!("release {} for {stream}", env!("CARGO_PKG_VERSION")),
+        }
+    }
+
+    /// Returns the saved ledger, or an empty one if there is no usable snapshot.
+    pub fn load_or_create(&self) -> Ledger {
+        self.load().unwrap_or_else(|error| {
+            if self.snapshot_path.exists() {
+                tracing::info!(%error, "ignoring the ledger snapshot; reading the usage stream from the start");
+            }
+            self.create()
+        })
+    }
+
+    fn load(&self) -> io::Result<Ledger> {
+        let archive = Archive::new(OpenOptions::new().read(true).write(true).open(&self.archive_path)?);
+        Ledger::from_snapshot(&fs::read(&self.snapshot_path)?, &self.source, &archive)
+            .map_err(io::Error::other)
+    }
+
+    /// Deletes the files and returns an empty ledger. An earlier ledger can still read its deleted archive.
+    pub fn create(&self) -> Ledger {
+        for path in [&self.snapshot_path, &self.archive_path] {
+            let _ = fs::remove_file(path);
+        }
+        let mut options = OpenOptions::new();
+        empty_ledger(options.read(true).write(true).create_new(true).mode(0o600).open(&self.archive_path))
+    }
+
+    /// Saves a snapshot of `ledger`, and returns its size in bytes.
+    pub fn save(&self, ledger: &Ledger) -> io::Result<usize> {
+        let snapshot = ledger.snapshot(&self.source)?;
+        File::open(&self.archive_path)?.sync_data()?;
+        replace_atomically(&self.snapshot_path, &snapshot, ReadAccess::Owner).inspect_err(|_| {
+            // The disk may be full, so do not keep the partial file.
+            let _ = fs::remove_file(self.snapshot_path.with_extension("part"));
+        })?;
+        Ok(snapshot.len())
+    }
+}
+
+/// Returns an empty ledger whose archive is deleted when the ledger is dropped.
+pub(super) fn temporary_ledger(data_dir: &Path) -> Ledger {
+    empty_ledger(tempfile::tempfile_in(data_dir))
+}
+
+fn empty_ledger(archive_file: io::Result<File>) -> Ledger {
+    archive_file.map(|file| Ledger::with_archive(Archive::new(file))).unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot create the ledger's archive in the data directory; old months stay in memory");
+        Ledger::default()
+    })
+}
+
+/// Counts the applied frames, and moves old data to a ledger's archive at intervals during a long read.
+#[derive(Default)]
+pub(super) struct ArchivePacer {
+    applied_bytes: usize,
+}
+
+impl ArchivePacer {
+    /// The bytes of frames to apply between attempts, each of which visits all streams.
+    const INTERVAL_BYTES: usize = 16 << 20;
+
+    /// Records that `bytes` of frames are about to be applied. Returns whether to archive afterwards.
+    pub fn is_due_after(&mut self, bytes: usize) -> bool {
+        self.applied_bytes += bytes;
+        let is_due = self.applied_bytes >= Self::INTERVAL_BYTES;
+        if is_due {
+            self.applied_bytes = 0;
+        }
+        is_due
+    }
+}
+
+pub(super) fn archive_old_data(ledger: &mut Ledger) {
+    if let Err(error) = ledger.archive_old_data() {
+        tracing::warn!(%error, "cannot write the ledger's archive in the data directory; old months stay in memory");
+    }
+}

@@ -14,7 +14,7 @@ mod raft;
 pub mod reconcile;
 mod store;
 #[cfg(test)]
-mod testing;
+mod tests_support;
 
 pub use group::{
     BootstrapError, CatalogGroup, CatalogHandle, Config, ConnectError, DesiredMembersFn, FatalHandler,

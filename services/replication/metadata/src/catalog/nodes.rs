@@ -267,7 +267,7 @@ mod tests {
 
     use super::*;
     use crate::catalog::{AddRegion, Change, Command, Genesis, RegionChange};
-    use crate::testing::{genesis, node_row};
+    use crate::tests_support::{genesis, node_row};
 
     #[test]
     fn witness_has_one_node_that_is_replaced_at_once() {

@@ -6,7 +6,7 @@ use crate::catalog::{
     AddRegion, Catalog, CatalogError, CatalogErrorCode as Code, Change, Command, FeatureLevel, Genesis,
     RegionChange, RegionState,
 };
-use crate::testing::{genesis, node_row};
+use crate::tests_support::{genesis, node_row};
 
 fn apply(catalog: &mut Catalog, change: Change) -> Result<(), CatalogError> {
     catalog.apply(Command::new(Timestamp(1_000), change)).map(drop)

@@ -31,7 +31,7 @@ fn force() -> RemovalStep {
 /// Returns a catalog with node N in region N, and a stream with these settings.
 fn catalog_with(nodes: &[u32], settings: StreamSettings) -> Catalog {
     let mut catalog = Catalog::default();
-    apply(&mut catalog, Change::Genesis(crate::testing::genesis(nodes))).unwrap();
+    apply(&mut catalog, Change::Genesis(crate::tests_support::genesis(nodes))).unwrap();
     let name = StreamName::new("orders").unwrap();
     let create = CreateStream { tenant: TenantId::DEFAULT, name, settings };
     apply(&mut catalog, Change::CreateStream(create)).unwrap();

@@ -10,7 +10,7 @@ use tonic::transport::Channel;
 
 use super::*;
 use crate::catalog::{Change, Command};
-use crate::testing::{disk_uuid, genesis};
+use crate::tests_support::{disk_uuid, genesis};
 
 struct NoPeers;
 

@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::*;
 use crate::machine::StateMachine;
-use crate::testing::{TEST_CLUSTER_UUID, disk_uuid};
+use crate::tests_support::{TEST_CLUSTER_UUID, disk_uuid};
 
 fn join_request(node: u32) -> JoinRequest {
     JoinRequest {

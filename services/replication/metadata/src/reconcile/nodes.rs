@@ -120,7 +120,7 @@ mod tests {
     use super::*;
     use crate::catalog::{self, NodeRow, PastIncarnation, RestoreRegion};
     use crate::placement::Bootstrap;
-    use crate::testing::{TEST_CLUSTER_UUID, genesis, node_row};
+    use crate::tests_support::{TEST_CLUSTER_UUID, genesis, node_row};
 
     fn join_request(node: &NodeRow) -> JoinRequest {
         JoinRequest {

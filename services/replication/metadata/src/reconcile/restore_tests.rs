@@ -5,7 +5,7 @@ use meridian_types::{Origin, RegionId, ShardId, ShardNo, Timestamp};
 use super::*;
 use crate::catalog::{Change, Command, NodeRow};
 use crate::placement::{self, Bootstrap, JoinRequest};
-use crate::testing::{TEST_CLUSTER_UUID, genesis, node_row};
+use crate::tests_support::{TEST_CLUSTER_UUID, genesis, node_row};
 
 fn command_at(ms: u64, change: Change) -> Command {
     Command::new(Timestamp(ms), change)

@@ -54,7 +54,7 @@ fn raft_entry(term: u64, index: u64, change: Change) -> Entry {
 }
 
 fn genesis_change() -> Change {
-    Change::Genesis(crate::testing::genesis(&[1, 2, 3]))
+    Change::Genesis(crate::tests_support::genesis(&[1, 2, 3]))
 }
 
 fn create_stream(name: String) -> Change {
@@ -140,7 +140,7 @@ async fn reopen_recovers_log_and_state_without_quorum() {
     );
     assert_eq!(contents.entries, (10..50).map(|i| log_id(1, i)).collect::<Vec<_>>());
     assert_eq!(contents.catalog.streams().count(), 44);
-    assert_eq!(contents.catalog.cluster(), Some(crate::testing::TEST_CLUSTER_UUID));
+    assert_eq!(contents.catalog.cluster(), Some(crate::tests_support::TEST_CLUSTER_UUID));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -184,8 +184,8 @@ fn rejects_directory_of_other_owner() {
         ));
     }
     let store = Store::<Catalog>::open(dir.path(), OWNER).unwrap();
-    store.bind_to_cluster(crate::testing::TEST_CLUSTER_UUID).unwrap();
-    store.bind_to_cluster(crate::testing::TEST_CLUSTER_UUID).unwrap();
+    store.bind_to_cluster(crate::tests_support::TEST_CLUSTER_UUID).unwrap();
+    store.bind_to_cluster(crate::tests_support::TEST_CLUSTER_UUID).unwrap();
     let other_cluster = meridian_types::ClusterUuid(Uuid::from_u128(0xBAD));
     assert!(matches!(store.bind_to_cluster(other_cluster), Err(StoreError::WrongOwner { .. })));
 }

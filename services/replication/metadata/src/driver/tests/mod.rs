@@ -15,7 +15,7 @@ use meridian_types::{
 
 use super::*;
 use crate::placement::{Bootstrap, ElectedLeader, JoinRequest, Placement, PlacementChange, ShardRow};
-use crate::testing::{TEST_CLUSTER_UUID, disk_uuid};
+use crate::tests_support::{TEST_CLUSTER_UUID, disk_uuid};
 
 pub(super) fn shard(shard_no: u16) -> ShardId {
     ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(shard_no) }

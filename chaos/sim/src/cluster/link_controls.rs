@@ -6,7 +6,7 @@ use meridian_metadata::catalog::{Change, UpdateLink};
 use meridian_mirror::{Controls, LinkControl};
 use meridian_storage::Frame;
 use meridian_types::mutant::{self, Mutant};
-use meridian_types::{Priority, ShardNo};
+use meridian_types::{Priority, ShardId, ShardNo};
 use meridian_wire::v1::LinkUpdate;
 
 use super::catalog_rows::region_id;
@@ -93,6 +93,7 @@ pub(super) fn refresh(cluster: &mut SimCluster, pid: ProcessId, region: usize) -
     let peer_links = peers.filter_map(|peer| peer.process.as_ref()?.links.get(&region));
     let controls = Controls {
         is_paused: settings.is_paused(now),
+        recovery_targets: node.catalog.recovery_targets(node.origin),
         max_bytes_per_second: settings.max_bytes_per_second,
         priorities: priorities.clone(),
         peer_demands: peer_links.map(|link| link.state_machine.demand()).collect(),
@@ -152,8 +153,11 @@ pub(super) fn record_transfer(
     Some(())
 }
 
-/// Checks that a link that appends frames is not paused.
-pub(super) fn check_not_paused(cluster: &mut SimCluster, pid: ProcessId, region: usize) {
+/// Checks that a link that appends frames is not paused, unless its region recovers them after a restore.
+pub(super) fn check_not_paused(cluster: &mut SimCluster, pid: ProcessId, region: usize, shard: ShardId) {
+    if shard.origin.is_past(cluster.node_origin(pid.node)) {
+        return;
+    }
     if cluster.process(pid).and_then(|process| process.links.get(&region)).is_some_and(|link| link.is_paused)
     {
         let message =

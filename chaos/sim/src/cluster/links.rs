@@ -238,7 +238,7 @@ impl SimCluster {
             match effect {
                 LinkEffect::Append(shard, epoch, frames) => {
                     self.coverage.record_hit("link: Append");
-                    link_controls::check_not_paused(self, pid, region);
+                    link_controls::check_not_paused(self, pid, region, shard);
                     let (first, last) = (frames.first(), frames.last());
                     let seq_range = first.zip(last).map(|(first, last)| (first.header.seq, last.header.seq));
                     self.trace.write_line(

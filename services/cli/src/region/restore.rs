@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use clap::Args;
-use futures::future::{join, join_all};
+use futures::future::join_all;
 use meridian_connect::names::{NodeArg, NodeNames};
 use meridian_connect::target::ClusterTarget;
 use meridian_sdk::v1::{self, GetLagResponse, GetTopologyResponse, ListShardsResponse};
@@ -89,12 +89,7 @@ pub async fn run(args: Restore) -> Outcome {
     // Unreachable nodes are expected and listed in the plan, so use a client that prints no retry notices.
     let no_retry_notice_options = ClientOptions { retry_for: args.timeout, ..ClientOptions::default() };
     let quiet_client = client.with_options(no_retry_notice_options)?;
-    let node_timeout = NODE_RESPONSE_TIMEOUT.min(args.timeout / 3);
-    let admin = quiet_client.admin();
-    let links = tokio::time::timeout(node_timeout, Box::pin(admin.list_links()));
-    let (reports, links) = join(query_nodes(&quiet_client, &topology, node_timeout), links).await;
-    // The links only serve a warning, and nodes of earlier releases cannot list them.
-    let links = links.ok().and_then(Result::ok).unwrap_or_default();
+    let reports = query_nodes(&quiet_client, &topology, NODE_RESPONSE_TIMEOUT.min(args.timeout / 3)).await;
     let node_names = args.target.node_names(&topology)?;
     let lost_nodes: Vec<u32> =
         args.lost.iter().map(|node| Ok(node_names.resolve(node)?.0)).collect::<Result<_, Failure>>()?;
@@ -103,9 +98,6 @@ pub async fn run(args: Restore) -> Outcome {
         output::print_json(&plan)?;
     } else {
         print_plan(&plan, &node_names)?;
-    }
-    for warning in meridian_topology::link::restore_warnings(&links, &plan.region) {
-        eprintln!("meridian: warning: {warning}");
     }
     if args.dry_run {
         if reports.is_empty() {

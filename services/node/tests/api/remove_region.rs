@@ -114,9 +114,15 @@ async fn planned_removal_waits_for_the_mirror_and_moves_publishers_and_groups() 
     };
     GroupServiceClient::new(eu.channel.clone()).reset_group(reset.clone()).await.unwrap();
     wait_until("the removal waits for the link", async || {
-        status(us, "eu", false).await.waiting_for.contains("region us to mirror")
+        let waiting_for = status(us, "eu", false).await.waiting_for;
+        waiting_for.contains("region us to mirror") && waiting_for.contains("the link may be paused")
     })
     .await;
+    let removal = status(us, "eu", false).await;
+    assert!(
+        !removal.closed && !removal.removed && events_from(us, "eu").await < 2,
+        "a drain obeys the pause"
+    );
     set_paused(us, false).await;
     us.wait_for_region_state("eu", v1::RegionState::Removed).await;
 

@@ -1,10 +1,11 @@
 //! Supplies the links with their settings from the catalog, and with the other nodes' bandwidth demands.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use meridian_metadata::CatalogHandle;
 use meridian_mirror::{Demand, LinkPolicy, LinkSettings};
-use meridian_types::{Clock, Priority, RegionName, ShardNo};
+use meridian_types::{Clock, Priority, RegionName, Seq, ShardId, ShardNo};
 
 use crate::region::Region;
 use crate::sources::history_regions;
@@ -37,6 +38,12 @@ impl LinkPolicy for CatalogLinkPolicy {
 
     fn priority(&self, shard: ShardNo) -> Priority {
         self.catalog.state().priority_of(shard)
+    }
+
+    fn recovery_targets(&self) -> BTreeMap<ShardId, Seq> {
+        let state = self.catalog.state();
+        let region = state.region_by_name(&self.region.0.identity.region);
+        region.map(|region| state.recovery_targets(region.origin())).unwrap_or_default()
     }
 
     fn history_regions(&self, origin: &RegionName) -> Vec<RegionName> {

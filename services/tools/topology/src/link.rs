@@ -274,18 +274,6 @@ fn warnings(preview: &v1::PreviewLinkUpdateResponse, now_ms: u64) -> Vec<String>
     warnings
 }
 
-/// Returns a warning for each paused link that can keep a restored `region` from recovering its own events.
-pub fn restore_warnings(links: &[LinkSettings], region: &str) -> Vec<String> {
-    let warning = |link: &LinkSettings| {
-        let from = &link.origin;
-        format!(
-            "link {from} -> {region} is paused, so {region} cannot recover its events from {from}. Shards \
-             that need them reject publishes until you run `meridian link resume {from} {region}`"
-        )
-    };
-    links.iter().filter(|link| link.paused && link.region == region).map(warning).collect()
-}
-
 fn describe(link: &LinkSettings) -> String {
     format!(
         "link {} -> {}: {}, {}, compression {}",
@@ -348,20 +336,6 @@ mod tests {
         assert_eq!(parse_limit("10MiB/s"), Ok(Limit(Some(10 << 20))));
         assert_eq!(parse_limit("none"), Ok(Limit(None)));
         assert!(parse_limit("10Mbit").is_err());
-    }
-
-    #[test]
-    fn restore_warns_only_of_paused_links_to_the_region() {
-        let link = |origin: &str, region: &str, paused: bool| LinkSettings {
-            origin: origin.into(),
-            region: region.into(),
-            paused,
-            ..LinkSettings::default()
-        };
-        let links = [link("us", "eu", true), link("ap", "eu", false), link("eu", "us", true)];
-        let warnings = restore_warnings(&links, "eu");
-        assert_eq!(warnings.len(), 1);
-        assert!(warnings[0].contains("`meridian link resume us eu`"), "{warnings:?}");
     }
 
     #[test]

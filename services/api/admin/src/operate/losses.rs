@@ -133,7 +133,7 @@ pub(super) fn surviving_seqs(catalog: &Catalog, region: RegionId, survey: &Surve
     reports.retain(|node, _| !is_in(catalog, *node, region));
     let mut seqs = BTreeMap::new();
     for row in catalog.live_regions().filter(|row| row.id != region) {
-        for (shard, target) in catalog.shards_of(row.origin()).flat_map(|shard| row.recovery_targets(shard)) {
+        for (shard, target) in catalog.recovery_targets(row.origin()) {
             let may_send = |id| catalog.node(id).is_some_and(|node| catalog.may_store(node.region, shard.no));
             let sources = reports.iter().filter(|(node, _)| may_send(**node));
             let logs = sources.filter_map(|(_, report)| report.shards.get(&shard));

@@ -47,6 +47,12 @@ impl Catalog {
             .collect()
     }
 
+    /// Returns the [`RegionRow::recovery_targets`] of all shards of `origin`.
+    pub fn recovery_targets(&self, origin: Origin) -> BTreeMap<ShardId, Seq> {
+        let Some(region) = self.region(origin.region) else { return BTreeMap::new() };
+        self.shards_of(origin).flat_map(|shard| region.recovery_targets(shard)).collect()
+    }
+
     /// Starts the region's next incarnation. The lost disks are rejected permanently, the old incarnation stops
     /// writing, and the surviving nodes bootstrap a new placement.
     pub(super) fn restore_region(&mut self, restore: RestoreRegion) -> Reply {

@@ -127,6 +127,8 @@ pub struct LinkConnections {
     latest_seen_time: Timestamp,
     evicted_reconnects_and_stalls: (u64, u64),
     controls: Controls,
+    /// Whether the link is paused, but fetches frames that this region needs after a restore.
+    is_recovering: bool,
     /// Whether any shard has high priority.
     needs_short_queues: bool,
     /// `None` if the link has no bandwidth limit.
@@ -148,6 +150,7 @@ impl LinkConnections {
             latest_seen_time: Timestamp(0),
             evicted_reconnects_and_stalls: (0, 0),
             controls: Controls::default(),
+            is_recovering: false,
             needs_short_queues: false,
             throttle: None,
             wire_bytes: 0,
@@ -174,6 +177,7 @@ impl LinkConnections {
         effects_out: &mut Vec<ConnectionsEffect>,
     ) {
         self.handle_clock_regression(now);
+        self.let_recovery_pass(now, effects_out);
         self.measure(&input, now);
         self.limit_credit(now);
         match input {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use meridian_storage::Frame;
 use meridian_types::{Priority, Seq, ShardId, ShardNo, Timestamp};
 
-use super::{Connection, ConnectionId, ConnectionsInput, LinkConnections};
+use super::{Connection, ConnectionId, ConnectionsEffect, ConnectionsInput, LinkConnections};
 use crate::credit::CreditLimit;
 use crate::link::LinkInput;
 use crate::throttle::{Demand, Throttle};
@@ -15,6 +15,9 @@ use crate::window::LatencyWindow;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Controls {
     pub is_paused: bool,
+    /// The shards of this region's past incarnations, each with the seq that it must reach before the region accepts
+    /// publishes. A pause does not stop their recovery.
+    pub recovery_targets: BTreeMap<ShardId, Seq>,
     /// The bandwidth limit for all nodes of this region together.
     pub max_bytes_per_second: Option<u64>,
     /// The priority of each of the link's shards, unless it is normal.
@@ -45,6 +48,11 @@ impl LinkConnections {
         self.throttle.as_ref().is_some_and(Throttle::is_empty)
     }
 
+    /// Whether the link is paused, but fetches frames for its [`Controls::recovery_targets`].
+    pub(crate) fn is_recovering(&self) -> bool {
+        self.is_recovering
+    }
+
     /// Returns this node's demand for the link's bandwidth.
     pub fn demand(&self) -> Demand {
         self.throttle.as_ref().map(Throttle::demand).unwrap_or_default()
@@ -55,6 +63,25 @@ impl LinkConnections {
     pub fn max_message_bytes(&self, id: ConnectionId) -> Option<u64> {
         let connection = self.connections.get(&id).filter(|_| self.needs_short_queues)?;
         Some(connection.window.max_message_bytes())
+    }
+
+    /// Decides whether a paused link gets credit, which it does while its sources have frames that a restore needs. All
+    /// shards share the credit, so the others are not fetched during that time.
+    pub(super) fn let_recovery_pass(&mut self, now: Timestamp, effects_out: &mut Vec<ConnectionsEffect>) {
+        let targets = &self.controls.recovery_targets;
+        let has_needed_frames = |connection: &Connection| {
+            targets.iter().any(|(shard, seq)| connection.core.can_advance_towards(*shard, *seq))
+        };
+        let is_recovering = self.controls.is_paused && self.connections.values().any(has_needed_frames);
+        if is_recovering || self.is_recovering {
+            let is_held = |shard: ShardId| is_recovering && !targets.contains_key(&shard);
+            for (&id, connection) in &mut self.connections {
+                let mut effects = Vec::new();
+                connection.core.hold_shards(is_held, now, &mut effects);
+                effects_out.extend(effects.into_iter().map(|effect| ConnectionsEffect::On(id, effect)));
+            }
+        }
+        self.is_recovering = is_recovering;
     }
 
     /// Updates the measurements on which the connections' windows and this node's demand are based.
@@ -86,7 +113,7 @@ impl LinkConnections {
                     let priority_of =
                         |shard: ShardId| self.controls.priorities.get(&shard.no).copied().unwrap_or_default();
                     let backlog = connection.core.backlogged_shards().map(priority_of).max();
-                    let backlog = backlog.filter(|_| !self.controls.is_paused);
+                    let backlog = backlog.filter(|_| !self.controls.is_paused || self.is_recovering);
                     connection.has_backlog = backlog.is_some();
                     connection.window.tick(connection.has_backlog, now);
                     if let (Some(throttle), Some(priority)) = (&mut self.throttle, backlog) {
@@ -100,7 +127,8 @@ impl LinkConnections {
 
     /// Restricts each connection's credit according to the controls.
     pub(super) fn limit_credit(&mut self, now: Timestamp) {
-        let mut limit = CreditLimit { is_paused: self.controls.is_paused, ..CreditLimit::NONE };
+        let is_paused = self.controls.is_paused && !self.is_recovering;
+        let mut limit = CreditLimit { is_paused, ..CreditLimit::NONE };
         if let Some(max_bytes_per_second) = self.controls.max_bytes_per_second {
             let connections = self.connections.values();
             let round_trip_ms = connections.clone().map(|connection| connection.window.round_trip_ms()).max();

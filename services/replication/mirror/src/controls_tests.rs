@@ -340,6 +340,25 @@ fn paused_link_accepts_nothing_and_knows_its_lag() {
 }
 
 #[test]
+fn recovery_passes_a_pause_but_other_shards_do_not() {
+    for limit in [None, Some(MB / 10)] {
+        let mut node = Node::new(&[(Priority::Normal, 100), (Priority::Normal, 5)], limit, FRAME_BYTES);
+        // The source has only a part of what the restore needs.
+        node.controls.recovery_targets = [(shard(0), Seq(120))].into();
+        node.controls.is_paused = true;
+        node.refresh_controls();
+        node.run(60_000);
+        assert_eq!((node.durable_seqs[&shard(0)], node.durable_seqs[&shard(1)]), (100, 0));
+        let status = node.status();
+        assert_eq!((status.state, status.control), (LinkState::Live, LinkControl::Paused));
+        assert_eq!((status.is_lag_known, status.lag_events, status.stall_count), (true, 50, 0));
+        node.controls.is_paused = false;
+        node.run(5_000);
+        assert_eq!(node.durable_seqs[&shard(1)], 5);
+    }
+}
+
+#[test]
 fn high_priority_overtakes_a_backlog_at_the_limit() {
     let mut node = Node::new(&[(Priority::Normal, ENDLESS), (Priority::High, 0)], Some(2 * MB), FRAME_BYTES);
     node.run(5_000);

@@ -174,6 +174,8 @@ struct MirroredShard {
     buffered_batches: VecDeque<(Seq, u64)>,
     /// The durable seq last reported on this connection, and when.
     last_durable_report: Option<(Seq, Timestamp)>,
+    /// Whether the shard must not be fetched, because a paused link has credit for the recovery of other shards.
+    is_held: bool,
 }
 
 impl MirroredShard {
@@ -384,7 +386,8 @@ impl LinkCore {
         now: Timestamp,
         effects: &mut Vec<LinkEffect>,
     ) {
-        if mirrored_shard.state.leader_epoch.is_none() || !mirrored_shard.buffered_batches.is_empty() {
+        let MirroredShard { state, buffered_batches, is_held, .. } = &*mirrored_shard;
+        if *is_held || state.leader_epoch.is_none() || !buffered_batches.is_empty() {
             // Postpone the fetch while the mirror's end is unknown: either this node does not lead the mirror, or
             // frames are still being appended.
             mirrored_shard.fetch_state = FetchState::Paused(now);
@@ -426,6 +429,7 @@ impl LinkCore {
             frame_ages: FrameAges::default(),
             buffered_batches: VecDeque::new(),
             last_durable_report: None,
+            is_held: false,
         });
         if state.durable_seq > mirrored_shard.state.durable_seq {
             self.last_progress_at = now;
@@ -540,6 +544,35 @@ impl LinkCore {
         self.credit.limit = limit;
     }
 
+    /// Whether this node mirrors `shard`, its log ends before `seq`, and the source has more.
+    pub(crate) fn can_advance_towards(&self, shard: ShardId, seq: Seq) -> bool {
+        self.shards.get(&shard).is_some_and(|MirroredShard { state, source_mark, .. }| {
+            state.leader_epoch.is_some()
+                && state.appended_seq < seq
+                && source_mark.is_some_and(|mark| mark.seq > state.appended_seq)
+        })
+    }
+
+    /// Stops fetching the shards that `is_held` selects, and lets the next tick fetch the others.
+    pub(crate) fn hold_shards(
+        &mut self,
+        is_held: impl Fn(ShardId) -> bool,
+        now: Timestamp,
+        effects: &mut Vec<LinkEffect>,
+    ) {
+        for (&shard, mirrored_shard) in &mut self.shards {
+            mirrored_shard.is_held = is_held(shard);
+            if !mirrored_shard.is_held {
+                continue;
+            }
+            mirrored_shard.rejected_since = None;
+            if matches!(mirrored_shard.fetch_state, FetchState::Requested { .. }) {
+                mirrored_shard.fetch_state = FetchState::Paused(now);
+                effects.push(LinkEffect::Stop(shard));
+            }
+        }
+    }
+
     /// Returns the shards for which the source has frames waiting.
     pub(crate) fn backlogged_shards(&self) -> impl Iterator<Item = ShardId> {
         self.shards.iter().filter(|(_, shard)| shard.has_unsent_frames()).map(|(shard, _)| *shard)
@@ -634,7 +667,9 @@ impl LinkCore {
             let is_streaming = self.connected
                 && matches!(mirrored_shard.fetch_state, FetchState::Requested { pending_since: None, .. });
             let is_faulted = matches!(mirrored_shard.fetch_state, FetchState::Faulted);
-            let is_held_back = self.credit.limit.is_paused || (is_streaming && self.credit.is_withheld());
+            let is_held_back = mirrored_shard.is_held
+                || self.credit.limit.is_paused
+                || (is_streaming && self.credit.is_withheld());
             let wait_state = if mirrored_shard.state.leader_epoch.is_none() || is_faulted || is_held_back {
                 ShardWaitState::Idle
             } else if mirrored_shard.is_behind() {

@@ -1,8 +1,9 @@
 //! Connects a link's task to the operator's settings, and to the searches and repairs that share the link's bandwidth.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use meridian_types::{Priority, RegionName, ShardNo};
+use meridian_types::{Priority, RegionName, Seq, ShardId, ShardNo};
 use meridian_wire::v1;
 use tokio::sync::{mpsc, oneshot};
 
@@ -27,6 +28,9 @@ pub trait LinkPolicy: Send + Sync + 'static {
     fn settings(&self, origin: &RegionName) -> LinkSettings;
 
     fn priority(&self, shard: ShardNo) -> Priority;
+
+    /// Returns the value for [`Controls::recovery_targets`](crate::Controls::recovery_targets).
+    fn recovery_targets(&self) -> BTreeMap<ShardId, Seq>;
 
     /// Returns the other regions from which this region, while it joins, may copy the history of `origin`.
     fn history_regions(&self, origin: &RegionName) -> Vec<RegionName>;

@@ -319,6 +319,7 @@ impl LinkTask {
         self.is_paused = settings.is_paused;
         connections.set_controls(Controls {
             is_paused: settings.is_paused,
+            recovery_targets: if settings.is_paused { policy.recovery_targets() } else { BTreeMap::new() },
             max_bytes_per_second: settings.max_bytes_per_second,
             priorities,
             peer_demands: policy.peer_demands(region),
@@ -343,7 +344,7 @@ impl LinkTask {
     /// Lets searches and repairs continue, as far as the pause and the limit allow.
     fn resume_charges(&mut self) {
         if !self.context.connections.is_over_limit() {
-            let is_paused = self.is_paused;
+            let is_paused = self.is_paused && !self.context.connections.is_recovering();
             self.waiting_charges
                 .retain(|charge| charge.obeys_pause && is_paused && !charge.resume.is_closed());
         }

@@ -7,7 +7,7 @@ use meridian_metadata::catalog::{Change, Outcome, PastIncarnation, RestoreRegion
 use meridian_types::{NodeId, Origin, Seq, ShardId};
 use rand::RngExt as _;
 
-use super::catalog_rows::{node_row, region_id, region_index};
+use super::catalog_rows::{node_row, region_id};
 use super::{Event, SimCluster, damage};
 use crate::check::Invariant;
 use crate::host::ShardHost;
@@ -316,16 +316,7 @@ pub(super) fn shard_end(cluster: &SimCluster, shard: ShardId) -> Seq {
     if !cluster.catalog.state.shard_has_ended(shard) {
         return cluster.checkers.reference_log.last_seq(shard);
     }
-    // A restore recovers only the logs that had ended by then. If the origin is removed by force soon afterwards, a
-    // survivor outside the shard's new replica set may have frames that nobody fetches.
-    let is_latest_incarnation = cluster.origin(region_index(shard.origin.region)) == shard.origin;
-    let is_abandoned = |node: &Node| {
-        is_latest_incarnation
-            && node.placement.shard(shard).is_some_and(|row| !row.involves_node(node.id))
-            && !cluster.placement_groups[node.placement_group].past_shard_holders.contains_key(&shard)
-    };
-    let nodes =
-        cluster.nodes.values().filter(|node| cluster.stores(node.region, shard) && !is_abandoned(node));
+    let nodes = cluster.nodes.values().filter(|node| cluster.stores(node.region, shard));
     let replica_hosts = nodes.filter_map(|node| node.process.as_ref()?.hosts.get(&shard));
     replica_hosts.map(|host| host.replica.log_positions().applied).max().unwrap_or_default()
 }

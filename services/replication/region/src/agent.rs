@@ -9,7 +9,7 @@ use meridian_metadata::driver::{Heartbeat, Input, LeaderReport};
 use meridian_metadata::placement::Placement;
 use meridian_metadata::{GroupHandle, Role};
 use meridian_mirror::{Dialer, DurableMarks, NodeIdentity, PeerValidator};
-use meridian_types::{NodeId, ShardId, Timestamp};
+use meridian_types::{NodeId, Seq, ShardId, Timestamp};
 use meridian_wire::v1::word::Word;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -192,13 +192,16 @@ impl RegionAgent {
     async fn build_heartbeat(&self) -> Heartbeat {
         let inner = &self.region.0;
         let (node, boot) = (inner.identity.node, inner.identity.boot_count);
-        let mut led_shards = Vec::new();
+        let (mut led_shards, mut unplaced_logs) = (Vec::new(), BTreeMap::new());
         let mut is_disk_full = false;
         if let Some(host) = inner.shard_host.get() {
             is_disk_full = host.is_full();
             let state = inner.placement.state();
             for handle in host.all_shards() {
                 let progress = handle.progress();
+                if progress.appended_seq > Seq::ZERO && state.shard(handle.id).is_none() {
+                    unplaced_logs.insert(handle.id, progress.appended_seq);
+                }
                 let Some(epoch) = progress.leader_epoch else { continue };
                 let learner = state.shard(handle.id).and_then(|row| row.learner);
                 let mut caught_up_learner = None;
@@ -219,6 +222,6 @@ impl RegionAgent {
                 });
             }
         }
-        Heartbeat { node, boot, is_disk_full, led_shards }
+        Heartbeat { node, boot, is_disk_full, led_shards, unplaced_logs }
     }
 }

@@ -331,13 +331,22 @@ impl PlacementDriver {
         is_reachable: impl Fn(&NodeId) -> bool,
         now: Timestamp,
     ) -> Option<Vec<(NodeId, Seq)>> {
+        let in_grace_period = !self.liveness.has_run_for(self.config.past_holders_timeout, now);
+        let is_remote = self.config.home_origin.is_some_and(|home| home.region != shard.origin.region);
+        if is_remote && !self.config.past_shard_holders.contains_key(&shard) {
+            // The restore does not record who has the shards that other regions still write. Place those on the
+            // survivors' copies too, which become the only ones if their origin is lost before it has resent them.
+            let mut survivors = self.config.past_shard_holders.values().flat_map(BTreeMap::keys);
+            let is_awaited = |node: &NodeId| state.node(*node).is_some() && !is_reachable(node);
+            let holders = self.liveness.unplaced_logs(shard).filter(|(node, _)| is_reachable(node));
+            return (!in_grace_period || !survivors.any(is_awaited)).then(|| holders.collect());
+        }
         let holder_seqs = self.config.past_shard_holders.get(&shard).into_iter().flatten();
         let holder_seqs =
             holder_seqs.map(|(node, seq)| (*node, *seq)).filter(|(node, _)| state.node(*node).is_some());
         let (reachable, unreachable): (Vec<_>, Vec<_>) =
             holder_seqs.partition(|(node, _)| is_reachable(node));
         let max_seq = reachable.iter().map(|(_, seq)| *seq).max().unwrap_or_default();
-        let in_grace_period = !self.liveness.has_run_for(self.config.past_holders_timeout, now);
         let must_await_unreachable_nodes =
             unreachable.iter().any(|(_, seq)| in_grace_period || *seq > max_seq);
         (!must_await_unreachable_nodes).then_some(reachable)

@@ -1,5 +1,7 @@
 //! Inputs of the placement driver.
 
+use std::collections::BTreeMap;
+
 use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, Seq, ShardId};
 
 /// An event for the driver to handle.
@@ -36,6 +38,8 @@ pub struct Heartbeat {
     /// Whether the node's free disk space has fallen to the reserved minimum. Such a node takes no new replicas.
     pub is_disk_full: bool,
     pub led_shards: Vec<LeaderReport>,
+    /// The end of each log that the node holds of a shard without a replica set, as after a restore.
+    pub unplaced_logs: BTreeMap<ShardId, Seq>,
 }
 
 /// A leader's status for one shard, sent in its heartbeats.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_types::{Boot, NodeId, ShardId, Timestamp};
+use meridian_types::{Boot, NodeId, Seq, ShardId, Timestamp};
 
 use super::config::{Config, has_elapsed};
 use super::input::{Heartbeat, LeaderReport};
@@ -27,6 +27,7 @@ struct NodeStatus {
     suspected_at: Option<Timestamp>,
     disk_full: bool,
     led_shards: BTreeMap<ShardId, LeaderReport>,
+    unplaced_logs: BTreeMap<ShardId, Seq>,
 }
 
 impl Liveness {
@@ -57,6 +58,7 @@ impl Liveness {
             suspected_at: None,
             disk_full: heartbeat.is_disk_full,
             led_shards: heartbeat.led_shards.into_iter().map(|report| (report.shard, report)).collect(),
+            unplaced_logs: heartbeat.unplaced_logs,
         };
         has_recovered_or_restarted
     }
@@ -122,6 +124,11 @@ impl Liveness {
     /// Returns the report on `shard` from the node's last heartbeat, if the node leads it.
     pub fn leader_report(&self, node: NodeId, shard: ShardId) -> Option<&LeaderReport> {
         self.nodes.get(&node)?.led_shards.get(&shard)
+    }
+
+    /// Returns the nodes that reported a log of `shard` while it had no replica set, each with the log's end.
+    pub(super) fn unplaced_logs(&self, shard: ShardId) -> impl Iterator<Item = (NodeId, Seq)> {
+        self.nodes.iter().filter_map(move |(node, status)| Some((*node, *status.unplaced_logs.get(&shard)?)))
     }
 
     pub fn is_past_startup_grace(&self, now: Timestamp) -> bool {

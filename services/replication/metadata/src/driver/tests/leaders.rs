@@ -33,8 +33,13 @@ fn new_driver_uses_seeded_heartbeats() {
     harness.now_ms += 10_000;
     harness.driver = PlacementDriver::new(Config::default(), Timestamp(harness.now_ms));
     for (node, heartbeat_age_ms) in [(1, 1200), (2, 90), (3, 10)] {
-        let heartbeat =
-            Heartbeat { node: NodeId(node), boot: Boot(1), is_disk_full: false, led_shards: Vec::new() };
+        let heartbeat = Heartbeat {
+            node: NodeId(node),
+            boot: Boot(1),
+            is_disk_full: false,
+            led_shards: Vec::new(),
+            unplaced_logs: Default::default(),
+        };
         harness.driver.seed_heartbeat(heartbeat, Timestamp(harness.now_ms - heartbeat_age_ms));
     }
     harness.step(Input::Tick);
@@ -44,7 +49,13 @@ fn new_driver_uses_seeded_heartbeats() {
     let mut harness = Harness::with_leader(3, &[1, 2, 3], 1);
     harness.now_ms += 10_000;
     harness.driver = PlacementDriver::new(Config::default(), Timestamp(harness.now_ms));
-    let heartbeat = Heartbeat { node: NodeId(1), boot: Boot(1), is_disk_full: false, led_shards: Vec::new() };
+    let heartbeat = Heartbeat {
+        node: NodeId(1),
+        boot: Boot(1),
+        is_disk_full: false,
+        led_shards: Vec::new(),
+        unplaced_logs: Default::default(),
+    };
     harness.driver.seed_heartbeat(heartbeat, Timestamp(harness.now_ms - 300));
     harness.run_for_ms(600, &[2, 3]);
     assert_eq!(harness.epochs_begun(), 0);

@@ -166,7 +166,13 @@ impl Harness {
             })
             .collect();
         let is_disk_full = self.disk_full_nodes.contains(&node);
-        self.step(Input::Heartbeat(Heartbeat { node: NodeId(node), boot, is_disk_full, led_shards }));
+        self.step(Input::Heartbeat(Heartbeat {
+            node: NodeId(node),
+            boot,
+            is_disk_full,
+            led_shards,
+            unplaced_logs: Default::default(),
+        }));
     }
 
     pub fn heartbeat_all(&mut self) {

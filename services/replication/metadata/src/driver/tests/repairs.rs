@@ -114,6 +114,41 @@ fn past_shard_is_placed_on_nodes_that_store_it() {
 }
 
 #[test]
+fn mirror_of_another_region_is_placed_on_the_survivor_that_stores_it() {
+    let mirror = ShardId { origin: Origin::first(RegionId(2)), ..shard(0) };
+    let members = |harness: &Harness| {
+        harness.proposed_changes.iter().find_map(|change| match change {
+            PlacementChange::CreateShard { shard, members } if *shard == mirror => Some(members.clone()),
+            _ => None,
+        })
+    };
+    for survivor in 1..=6 {
+        let others: Vec<u32> = (1..=6).filter(|node| *node != survivor).collect();
+        let waiting_region = || {
+            let mut harness = restored_region(&[(survivor, 9)]);
+            harness.step(Input::DesiredShards(vec![mirror]));
+            harness.run_for_ms(1_000, &others);
+            assert_eq!(members(&harness), None);
+            harness
+        };
+        let mut harness = waiting_region();
+        harness.step(Input::Heartbeat(Heartbeat {
+            node: NodeId(survivor),
+            boot: Boot(1),
+            is_disk_full: false,
+            led_shards: Vec::new(),
+            unplaced_logs: [(mirror, Seq(5))].into(),
+        }));
+        harness.run_for_ms(200, &others);
+        assert!(members(&harness).unwrap().contains(&NodeId(survivor)));
+
+        let mut harness = waiting_region();
+        harness.run_for_ms(10_000, &others);
+        assert!(members(&harness).is_some(), "the origin has the frames, so the wait is limited");
+    }
+}
+
+#[test]
 fn colocates_new_shard_with_past_shard() {
     let home_origin = Origin { incarnation: meridian_types::Incarnation(2), ..shard(0).origin };
     for (no, holder) in (0..4).flat_map(|no| (1..=6).map(move |holder| (no, holder))) {

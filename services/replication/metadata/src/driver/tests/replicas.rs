@@ -61,7 +61,13 @@ impl SimCluster {
                 })
             })
             .collect();
-        let heartbeat = Heartbeat { node: id, boot: Boot(node.boot_number), is_disk_full: false, led_shards };
+        let heartbeat = Heartbeat {
+            node: id,
+            boot: Boot(node.boot_number),
+            is_disk_full: false,
+            led_shards,
+            unplaced_logs: Default::default(),
+        };
         for (driver_id, driver_node) in self
             .drivers
             .iter()

@@ -275,8 +275,9 @@ async fn serve_shards(
     let _ = late_services.shard_host.set(host.clone());
     node.region.set_host(host.clone());
     let mut tasks = JoinSet::new();
-    tasks.spawn(agent.run());
+    // Open the mirrors first, so that the agent's first heartbeat lists their logs.
     let mirror = Mirror::start(node, host)?;
+    tasks.spawn(agent.run());
     let admin = build_services(node, host, &mirror.links, &late_services.serving_slot);
     let _ = late_services.admin.set(admin.clone());
     let (config, metrics) = (node.config.clone(), node.metrics.clone());

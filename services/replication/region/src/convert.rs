@@ -141,7 +141,13 @@ pub(crate) fn heartbeat_to_wire(
     let demand_to_wire = |(region, Demand { bytes_per_second, weight }): (RegionName, Demand)| {
         v1::LinkDemand { region: region.into(), bytes_per_second, weight }
     };
+    let log_to_wire = |(shard, end): (&ShardId, &Seq)| v1::ShardLogEnd {
+        shard: Some((*shard).into()),
+        end: end.0,
+        ..v1::ShardLogEnd::default()
+    };
     v1::NodeHeartbeat {
+        unplaced_logs: heartbeat.unplaced_logs.iter().map(log_to_wire).collect(),
         link_demands: link_demands.into_iter().map(demand_to_wire).collect(),
         kafka: kafka_address.unwrap_or_default().to_owned(),
         abreast: up_to_date_regions.into_iter().map(String::from).collect(),
@@ -181,7 +187,9 @@ pub(crate) fn heartbeat_from_wire(heartbeat: &v1::NodeHeartbeat) -> Result<Heart
             durable_seq: Seq(led_shard.durable),
         })
     };
+    let decode_log = |log: &v1::ShardLogEnd| shard_from_wire(log.shard.as_ref()).map(|id| (id, Seq(log.end)));
     Ok(Heartbeat {
+        unplaced_logs: heartbeat.unplaced_logs.iter().map(decode_log).collect::<Result<_, _>>()?,
         node: NodeId(heartbeat.node),
         boot: Boot(heartbeat.boot),
         is_disk_full: heartbeat.full,

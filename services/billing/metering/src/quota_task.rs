@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_metadata::catalog::Catalog;
+use meridian_ledger::DailyUsage;
+use meridian_metadata::catalog::{Catalog, RegionRow};
 use meridian_quota::DEBT_REPORT_INTERVAL;
-use meridian_rating::Month;
+use meridian_rating::{Meter, Month, UsageQuantity};
 use meridian_types::{NodeId, TenantId};
 use meridian_wire::v1;
 use tokio::task::JoinHandle;
@@ -20,6 +21,8 @@ use meridian_gateway::gateway::quota_table::allowance::{Allowance, PeerDemands};
 use meridian_gateway::gateway::quota_table::limit::LimitKind;
 use meridian_transport::metrics::QuotaLabel;
 
+/// Allowance for the time until the last history that a region has copied is metered.
+const MAX_READING_DELAY_MS: u64 = 3_600_000;
 /// Interval at which the ledger is read and the gauges are updated.
 const LEDGER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of quota limits that export a usage gauge.
@@ -206,16 +209,36 @@ async fn sync_ledger_usage(
         return Ok(());
     }
     let (region, month) = (usage_meter.host().local_origin().region, Month::of(usage_meter.clock().now()));
+    let catalog = usage_meter.catalog().state();
     usage_meter
         .with_fresh_ledger(move |ledger| {
             for (tenant, allowance) in allowances {
                 allowance.set_ledger_usage(match allowance.kind {
                     LimitKind::Stored => ledger.stored_bytes(tenant, region),
-                    _ => u64::try_from(ledger.transferred_bytes(tenant, month)).unwrap_or(u64::MAX),
+                    _ => {
+                        let rows = ledger.daily_usage(tenant, month);
+                        let exempt = rows
+                            .iter()
+                            .filter_map(|row| Some(join_transfer(catalog.region(row.region)?, month, row)));
+                        let bytes = ledger.transferred_bytes(tenant, month).saturating_sub(exempt.sum());
+                        u64::try_from(bytes).unwrap_or(u64::MAX)
+                    }
                 });
             }
         })
         .await
+}
+
+/// Returns the transfer in `usage` that does not count towards a quota, because `region` may have been copying history.
+/// Otherwise an operator who adds a region could stop a tenant's publishers. The ledger sums whole days, so this is all
+/// transfer through the day on which the region became active.
+fn join_transfer(region: &RegionRow, month: Month, usage: &DailyUsage) -> UsageQuantity {
+    if usage.meter != Meter::Transfer || region.added_at.is_none() {
+        return 0;
+    }
+    let end_ms = region.activated_at.map_or(u64::MAX, |time| time.0.saturating_add(MAX_READING_DELAY_MS));
+    let days = month.days().zip(usage.daily_quantities);
+    days.filter(|(day, _)| day.start().0 <= end_ms).map(|(_, bytes)| bytes).sum()
 }
 
 /// Exports the used fraction of each quota limit as a gauge, for the `MAX_QUOTA_GAUGES` limits with the highest
@@ -233,4 +256,29 @@ fn set_usage_gauges(usage_meter: &UsageMeter, accounts: &QuotaAccounts) {
         .take(MAX_QUOTA_GAUGES)
         .map(|(allowance, usage_ratio)| (quota_label(allowance), usage_ratio));
     usage_meter.metrics().quota_used_ratio.replace_series(series.collect());
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::{RegionId, RegionName, Timestamp};
+
+    use super::*;
+
+    #[test]
+    fn transfer_is_exempt_through_the_day_on_which_a_region_became_active() {
+        let month = Month::of(Timestamp(1_772_600_000_000));
+        let at_hour = |hour: u64| Some(Timestamp(month.start().0 + hour * 3_600_000));
+        let founding = RegionRow::first_incarnation(RegionId(2), RegionName::new("eu").unwrap(), 16);
+        let exempt_days = |added_at, activated_at, meter| {
+            let usage = DailyUsage { region: founding.id, meter, daily_quantities: [1; 31] };
+            join_transfer(&RegionRow { added_at, activated_at, ..founding.clone() }, month, &usage)
+        };
+        assert_eq!(exempt_days(None, None, Meter::Transfer), 0);
+        assert_eq!(exempt_days(at_hour(1), None, Meter::Transfer), 31, "the region is still joining");
+        assert_eq!(exempt_days(at_hour(1), at_hour(30), Meter::Transfer), 2);
+        assert_eq!(exempt_days(at_hour(1), at_hour(47), Meter::Transfer), 3, "readings can follow midnight");
+        assert_eq!(exempt_days(at_hour(1), at_hour(30), Meter::Storage), 0);
+        let long_ago = Some(Timestamp(1));
+        assert_eq!(exempt_days(long_ago, long_ago, Meter::Transfer), 0);
+    }
 }

@@ -1,7 +1,6 @@
 //! The commands that add and remove regions and control the links between them.
 
 pub mod link;
-mod mirrored_quotas;
 pub mod region_add;
 pub mod region_list;
 pub mod region_remove;

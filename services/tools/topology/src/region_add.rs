@@ -9,7 +9,6 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
 use meridian_terminal::{human, output, timestamp};
 
-use crate::mirrored_quotas;
 use crate::region_list::{RegionRow, fetch_regions};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -103,9 +102,6 @@ pub async fn run(args: Args, read_node_config: ReadNodeConfig) -> Outcome {
     let existing = fetch_regions(&admin).await?.into_iter().find(|region| region.name == name);
     if !nodes.is_empty() {
         check_cluster(&admin, &nodes).await?;
-    }
-    if existing.is_none() && !args.witness {
-        Box::pin(mirrored_quotas::warn(&client, name, args.timeout)).await;
     }
     // A repeated command keeps the time that `--from -7d` meant when the region was added.
     let recorded_start_ms = existing.filter(|_| !args.replace).and_then(|region| region.history_from_ms);

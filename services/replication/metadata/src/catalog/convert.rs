@@ -289,6 +289,7 @@ impl From<&RegionRow> for v1::CatalogRegion {
                 state => v1::RegionState::from(state).into(),
             },
             added_at_ms: region.added_at.map(|time| time.0),
+            activated_at_ms: region.activated_at.map(|time| time.0),
             history_from_ms: region.history_from.map(|time| time.0),
             removal: region.removal.map(Into::into),
         }
@@ -304,6 +305,7 @@ impl TryFrom<v1::CatalogRegion> for RegionRow {
             id: RegionId(id),
             state: wire.state().into(),
             added_at: wire.added_at_ms.map(Timestamp),
+            activated_at: wire.activated_at_ms.map(Timestamp),
             history_from: wire.history_from_ms.map(Timestamp),
             removal: wire.removal.map(Into::into),
             name: RegionName::new(wire.name).map_err(|e| invalid_name_error(&e))?,

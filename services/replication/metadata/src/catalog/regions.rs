@@ -15,7 +15,7 @@ use super::state::Catalog;
 pub(super) fn change_region(catalog: &mut Catalog, change: RegionChange, now: Timestamp) -> Reply {
     let row = match change {
         RegionChange::Add(add) => add_region(catalog, add, now)?,
-        RegionChange::Activate(id) => activate_region(catalog, id)?,
+        RegionChange::Activate(id) => activate_region(catalog, id, now)?,
     };
     let row = Arc::new(row);
     catalog.regions.insert_mut(row.id, Arc::clone(&row));
@@ -152,12 +152,15 @@ pub(super) fn check_node_id(catalog: &Catalog, region: RegionId, id: NodeId) -> 
     }
 }
 
-fn activate_region(catalog: &Catalog, id: RegionId) -> Result<RegionRow, CatalogError> {
+fn activate_region(catalog: &Catalog, id: RegionId, now: Timestamp) -> Result<RegionRow, CatalogError> {
     let region = catalog
         .region(id)
         .ok_or_else(|| catalog_error(Code::RegionNotFound, format!("region {id} does not exist")))?;
-    let state = if region.state == RegionState::Joining { RegionState::Active } else { region.state };
-    Ok(RegionRow { state, ..RegionRow::clone(region) })
+    let mut region = RegionRow::clone(region);
+    if region.state == RegionState::Joining {
+        (region.state, region.activated_at) = (RegionState::Active, Some(now));
+    }
+    Ok(region)
 }
 
 #[cfg(test)]

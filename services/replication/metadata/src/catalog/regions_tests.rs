@@ -43,6 +43,7 @@ fn added_region_joins_and_repeated_command_changes_nothing() {
     add(&mut catalog, new_region("eu", &[3, 2])).unwrap();
     let states: Vec<_> = catalog.all_regions().map(|region| region.state).collect();
     assert_eq!(states, [RegionState::Active; 2]);
+    assert!(catalog.all_regions().map(|region| region.activated_at.is_some()).eq([false, true]));
 }
 
 #[test]

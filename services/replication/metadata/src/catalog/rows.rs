@@ -30,6 +30,8 @@ pub struct RegionRow {
     pub state: RegionState,
     /// When the region was added, by the proposer's clock. `None` for a region of the genesis.
     pub added_at: Option<Timestamp>,
+    /// When an added region became active, having copied the other regions' events.
+    pub activated_at: Option<Timestamp>,
     /// The region copies only the events that were received from this time on. `None` if it copies all events.
     pub history_from: Option<Timestamp>,
     /// Set while the region is being removed, and afterwards.
@@ -48,6 +50,7 @@ impl RegionRow {
             past_incarnations: vec![],
             state: RegionState::Active,
             added_at: None,
+            activated_at: None,
             history_from: None,
             removal: None,
         }

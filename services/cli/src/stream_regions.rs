@@ -112,7 +112,7 @@ mod tests {
         Stream {
             name: Some(StreamRef { tenant: "default".into(), stream: name.into() }),
             shards: Some(ShardRange { first, count: 1 }),
-            regions: vec![StreamRegion { name: "uk".into(), state: state.into() }],
+            regions: vec![StreamRegion { name: "uk".into(), state: state.into(), corrupt_nodes: vec![] }],
             ..Stream::default()
         }
     }

@@ -8,8 +8,7 @@ use std::io;
 
 use meridian_storage::index::IndexError;
 use meridian_storage::{
-    Entry, Promise, RecoveredShard, ReplayPoint, ScannedEntry, ScannedRound, VolumeReader,
-    lower_thread_priority,
+    Entry, Promise, RecoveredShard, ReplayPoint, ScannedEntry, VolumeReader, lower_thread_priority,
 };
 use meridian_types::{Boot, LeaderEpoch, Seq, ShardId, Timestamp};
 
@@ -46,23 +45,53 @@ pub(crate) fn erase_from_index(
     Ok(())
 }
 
+/// The volume files that may hold a frame of some shards.
+#[derive(Default)]
+pub(crate) struct FilesToPurge {
+    pub files: Vec<u64>,
+    /// A sealed file whose headers or records are corrupt. Its entries cannot all be listed, so compaction can neither
+    /// rule out frames of the shards, nor tell what else it would delete.
+    pub corrupt_file: Option<u64>,
+    /// The file that was being written, if it seemed corrupt. The scan may only have overlapped with a write.
+    pub doubtful_file: Option<u64>,
+}
+
 /// Returns the volume files that may hold a frame of `shards`. Reads the whole volume at low priority, because the
 /// index does not know the frames that were truncated or never applied.
-pub(crate) fn files_with_frames(volume: &VolumeReader, shards: &BTreeSet<ShardId>) -> io::Result<Vec<u64>> {
+pub(crate) fn files_with_frames(
+    volume: &VolumeReader,
+    shards: &BTreeSet<ShardId>,
+) -> io::Result<FilesToPurge> {
     let is_of_shard = |entry: &ScannedEntry| matches!(entry, ScannedEntry::Frame { header, .. } if shards.contains(&header.shard_id()));
-    let may_have_frame =
-        |round: &ScannedRound| round.unreadable_entries() > 0 || round.entries.iter().any(is_of_shard);
-    let scan_all = || -> io::Result<Vec<u64>> {
+    let scan_all = || -> io::Result<FilesToPurge> {
         lower_thread_priority();
-        let mut files = Vec::new();
-        for (file, _) in volume.file_numbers_and_lengths() {
-            if volume.scan(file)?.is_some_and(|scanned| scanned.rounds.iter().any(may_have_frame)) {
-                files.push(file);
+        let (active_file, _) = volume.write_position();
+        let mut found = FilesToPurge::default();
+        // The number and first round of the file that was scanned last, which shows whether this one lacks its end.
+        let mut later_file: Option<(u64, u64)> = None;
+        for (file, _) in volume.file_numbers_and_lengths().into_iter().rev() {
+            let Some(scanned) = volume.scan(file)? else { continue };
+            let is_complete = scanned.next_round_number().is_some_and(|next_round| {
+                later_file.is_none_or(|(later, first_round)| later != file + 1 || first_round == next_round)
+            });
+            later_file = scanned.header.as_ref().ok().map(|header| (file, header.first_round));
+            if !is_complete || scanned.rounds.iter().flat_map(|round| &round.entries).any(is_of_shard) {
+                found.files.push(file);
+            }
+            if !is_complete && file >= active_file {
+                found.doubtful_file = Some(file);
+            } else if !is_complete && exists(volume, file) {
+                found.corrupt_file = Some(file);
             }
         }
-        Ok(files)
+        Ok(found)
     };
     // Use a new thread, because its priority cannot be raised again.
     std::thread::scope(|scope| scope.spawn(scan_all).join())
         .unwrap_or_else(|_| Err(io::Error::other("the scan of the volume panicked")))
+}
+
+/// Whether a file is still in the volume. One that was recycled during its scan only seems corrupt.
+pub(crate) fn exists(volume: &VolumeReader, file: u64) -> bool {
+    volume.file_numbers_and_lengths().iter().any(|(number, _)| *number == file)
 }

@@ -8,7 +8,7 @@ use meridian_sdk::v1::stream_region::State;
 use meridian_sdk::v1::{RegionState, StreamRegion};
 use meridian_sdk::{Admin, SdkError};
 
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::prompt;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -20,6 +20,7 @@ pub fn states(regions: &[StreamRegion]) -> RegionStates {
     let state_name = |row: &StreamRegion| match row.state() {
         State::Active => "active",
         State::Draining => "draining",
+        State::Erasing if !row.corrupt_nodes.is_empty() => "blocked",
         State::Erasing => "erasing",
         State::Erased => "erased",
         State::Unspecified => "unknown",
@@ -32,6 +33,7 @@ pub fn describe(states: &RegionStates) -> String {
     let describe_region = |(name, state): (&String, &&str)| match *state {
         "active" => name.clone(),
         state @ ("draining" | "erasing") => format!("{name} (being removed: {state})"),
+        "blocked" => format!("{name} (being removed: blocked by a corrupt disk)"),
         "erased" => format!("{name} (removed: erased)"),
         state => format!("{name} ({state})"),
     };
@@ -70,14 +72,27 @@ pub fn confirm_removal(
     prompt::confirm(&format!("erase {subject} in {removed}? A removed region cannot be added again."))
 }
 
-/// Polls `current_regions` until every removed region has erased its copy, and reports the progress.
-pub async fn wait_until_erased<F>(current_regions: impl Fn() -> F) -> Result<(), SdkError>
+/// Returns the cause and the remedy if a region cannot finish erasing its copy.
+pub fn blocked_erasure(regions: &[StreamRegion]) -> Option<String> {
+    let (region, node) = regions.iter().find_map(|row| Some((&row.name, row.corrupt_nodes.first()?)))?;
+    Some(format!(
+        "region {region} cannot erase its copy: node {node} has a corrupt volume file that may hold events. Replace \
+         the node with `meridian node add --replaces {node}`, and destroy its disk"
+    ))
+}
+
+/// Polls `current_regions` until every removed region has erased its copy, and reports the progress. Fails if that needs
+/// an operator.
+pub async fn wait_until_erased<F>(current_regions: impl Fn() -> F) -> Result<(), Failure>
 where
     F: Future<Output = Result<Vec<StreamRegion>, SdkError>>,
 {
     let mut reported = RegionStates::new();
     loop {
         let mut regions = current_regions().await?;
+        if let Some(message) = blocked_erasure(&regions) {
+            return Err(Failure { exit_code: Exit::CheckFailed, message });
+        }
         regions.retain(|row| matches!(row.state(), State::Draining | State::Erasing));
         let pending = states(&regions);
         if pending.is_empty() {
@@ -100,5 +115,15 @@ mod tests {
         let rows = [("eu", "active"), ("sa", "draining"), ("uk", "erased")];
         let states = RegionStates::from(rows.map(|(name, state)| (name.to_owned(), state)));
         assert_eq!(describe(&states), "eu, sa (being removed: draining), uk (removed: erased)");
+    }
+
+    #[test]
+    fn names_the_node_that_blocks_an_erasure() {
+        let erasing =
+            |corrupt_nodes| [StreamRegion { name: "uk".into(), state: State::Erasing.into(), corrupt_nodes }];
+        assert_eq!(blocked_erasure(&erasing(vec![])), None);
+        let blocked = erasing(vec![7]);
+        assert_eq!(describe(&states(&blocked)), "uk (being removed: blocked by a corrupt disk)");
+        assert!(blocked_erasure(&blocked).unwrap().contains("`meridian node add --replaces 7`"));
     }
 }

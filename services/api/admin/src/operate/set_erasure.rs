@@ -19,15 +19,21 @@ const MAX_PER_COMMAND: usize = 512;
 
 /// Erases shards whenever the catalog requires it. Never returns.
 pub async fn run_set_erasure(admin: Admin) {
+    let mut blocked_sets = BTreeSet::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        if let Err(error) = erase_due_sets(&admin).await {
+        if let Err(error) = erase_due_sets(&admin, &mut blocked_sets).await {
             tracing::warn!(%error, "failed to erase the shards that this region no longer stores; will retry");
         }
     }
 }
 
-async fn erase_due_sets(admin: &Admin) -> Result<(), Box<dyn Error + Send + Sync>> {
+/// `blocked_sets` collects the sets that a corrupt file keeps on the disk. They are tried again only after a restart,
+/// because each attempt reads the whole volume.
+async fn erase_due_sets(
+    admin: &Admin,
+    blocked_sets: &mut BTreeSet<ShardNo>,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
     let (node, region) = (admin.local_node().node, admin.host().local_origin().region);
     // Read the catalog before listing the shards, so that the list covers every set that is confirmed below.
     let catalog = admin.catalog().state();
@@ -37,6 +43,7 @@ async fn erase_due_sets(admin: &Admin) -> Result<(), Box<dyn Error + Send + Sync
             due_sets.push(set);
         }
     }
+    due_sets.retain(|set| set.users == SetUsers::Retired || !blocked_sets.contains(&set.id()));
     let (shards, removals) = (admin.host().shards_to_erase(), placement_removals(admin, &catalog));
     if due_sets.is_empty() && shards.is_empty() && removals.is_empty() {
         return Ok(());
@@ -51,7 +58,20 @@ async fn erase_due_sets(admin: &Admin) -> Result<(), Box<dyn Error + Send + Sync
     }
     let shards_to_purge = shards_to_purge(&catalog, &due_sets);
     if !shards_to_purge.is_empty() {
-        admin.host().purge_erased(shards_to_purge).await?;
+        if let Some(file) = admin.host().purge_erased(shards_to_purge).await? {
+            tracing::error!(
+                file,
+                "cannot erase the streams that were removed from this region: a volume file may hold their \
+                 events, and its headers or metadata records are corrupt. Replace this node, and destroy its disk"
+            );
+            due_sets.retain(|set| set.users != SetUsers::Retired);
+            for sets in due_sets.chunks(MAX_PER_COMMAND) {
+                let report = ShardSetChange::ReportCorrupt { node, sets: set_ids(sets) };
+                admin.gateway().propose_change(Change::ShardSets(report)).await?;
+                blocked_sets.extend(set_ids(sets));
+            }
+            return Ok(());
+        }
         tracing::info!("this node's disk no longer holds the streams that were removed from its region");
     }
     for sets in due_sets.chunks(MAX_PER_COMMAND) {

@@ -41,10 +41,14 @@ fn followed_stream<'a>(catalog: &'a Catalog, row: &StreamRow) -> Option<&'a Stre
 /// Returns the state of each region of a stream's or tenant's shards. Empty if all regions store them.
 pub(crate) fn regions_to_wire(catalog: &Catalog, shards: Option<ShardRange>) -> Vec<v1::StreamRegion> {
     let set = catalog.shard_set(first_shard(shards));
-    let Some(members) = set.and_then(|set| set.regions.as_ref()) else { return Vec::new() };
+    let Some((set, members)) = set.and_then(|set| Some((set, set.regions.as_ref()?))) else {
+        return Vec::new();
+    };
     let regions = catalog.live_regions().filter_map(|region| {
         let state = v1::stream_region::State::from(*members.get(&region.id)?);
-        Some(v1::StreamRegion { name: region.name.to_string(), state: state.into() })
+        let nodes = set.corrupt_nodes.iter().filter_map(|id| catalog.node(*id));
+        let corrupt_nodes = nodes.filter(|node| node.region == region.id).map(|node| node.id.0).collect();
+        Some(v1::StreamRegion { name: region.name.to_string(), state: state.into(), corrupt_nodes })
     });
     regions.collect()
 }

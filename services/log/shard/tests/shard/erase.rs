@@ -46,7 +46,8 @@ async fn publish_to_both_shards(process: &NodeProcess) {
     }
 }
 
-async fn erase_and_purge(process: &NodeProcess) {
+/// Returns the number of a corrupt file that prevents the purge.
+async fn erase_and_purge(process: &NodeProcess) -> Option<u64> {
     let host = process.host.clone();
     let cleaner = tokio::spawn(async move {
         host.run_cleaner(CLEANER, Arc::new(|_| None), DiskFullPolicy::Reject, |_| {}).await
@@ -57,8 +58,9 @@ async fn erase_and_purge(process: &NodeProcess) {
     while let Err(error) = process.host.erase_shards(&shards).await {
         assert_eq!(error.kind(), std::io::ErrorKind::TimedOut, "{error}");
     }
-    process.host.purge_erased(shards).await.expect("the purge");
+    let corrupt_file = process.host.purge_erased(shards).await.expect("the purge");
     cleaner.abort();
+    corrupt_file
 }
 
 async fn assert_only_own_shard_remains(process: &NodeProcess) {
@@ -139,6 +141,22 @@ fn erases_a_shard_with_a_corrupt_event() {
         erase_and_purge(process).await;
     });
     assert_stays_erased(&mut node);
+}
+
+#[test]
+fn reports_a_file_whose_corrupt_header_prevents_the_purge() {
+    let mut node = SimNode::new(4);
+    run_process(&mut node, async |node, process| {
+        publish_to_both_shards(process).await;
+        let handle = process.host.get(SET_SHARD).expect("an open shard");
+        handle.watch_progress().wait_for(|now| now.applied == now.appended_seq).await.expect("a task");
+        let lane = Lane { stream: StreamId(2), partition: SET_PARTITION, origin: LOCAL_ORIGIN };
+        let frame = process.index.find_frame(lane, Offset::ZERO).expect("an index");
+        let location = frame.expect("a frame").location;
+        assert!(node.disk.flip_bits(&file_name(location.file_number), location.byte_offset + 16, 1));
+        node.erased_shards.lock().push(SET_SHARD.no);
+        assert_eq!(erase_and_purge(process).await, Some(location.file_number));
+    });
 }
 
 #[test]

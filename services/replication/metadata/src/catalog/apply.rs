@@ -25,7 +25,7 @@ use super::removal::remove_region;
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
 use super::shard_set_changes::{
-    assign_shards, confirm_erased, finish_draining, restrict_tenant, set_default_shard_count,
+    assign_shards, finish_draining, record_erasure, restrict_tenant, set_default_shard_count,
     settle_shard_sets, update_stream_set,
 };
 use super::shard_set_wire::ShardSetChange;
@@ -210,7 +210,8 @@ impl Catalog {
             ShardSetChange::FinishDraining { set, region, version } => {
                 finish_draining(self, set, region, version)
             }
-            ShardSetChange::ConfirmErased { node, sets } => confirm_erased(self, node, &sets),
+            ShardSetChange::ConfirmErased { node, sets } => record_erasure(self, node, &sets, true),
+            ShardSetChange::ReportCorrupt { node, sets } => record_erasure(self, node, &sets, false),
         };
         Ok(Outcome::ShardSetsChanged(changed))
     }

@@ -171,10 +171,8 @@ fn create_set(
     catalog.shard_sets.allocated_shards += count;
     let shards = ShardRange { first, count };
     let regions = regions.map(|regions| regions.into_iter().map(|id| (id, Membership::Active)).collect());
-    store(
-        catalog,
-        ShardSetRow { shards, regions, priority, users, version: 1, erased_nodes: BTreeSet::new() },
-    );
+    let (erased_nodes, corrupt_nodes) = Default::default();
+    store(catalog, ShardSetRow { shards, regions, priority, users, version: 1, erased_nodes, corrupt_nodes });
     Ok(shards)
 }
 
@@ -378,8 +376,8 @@ pub(super) fn finish_draining(catalog: &mut Catalog, set: ShardNo, region: Regio
     true
 }
 
-/// Records that a node has erased `sets`. Returns whether anything changed.
-pub(super) fn confirm_erased(catalog: &mut Catalog, node: NodeId, sets: &[ShardNo]) -> bool {
+/// Records that a node has erased `sets`, or else that it cannot. Returns whether anything changed.
+pub(super) fn record_erasure(catalog: &mut Catalog, node: NodeId, sets: &[ShardNo], is_erased: bool) -> bool {
     let Some(region) = catalog.node(node).map(|row| row.region) else { return false };
     let mut changed = false;
     for set in sets {
@@ -387,7 +385,11 @@ pub(super) fn confirm_erased(catalog: &mut Catalog, node: NodeId, sets: &[ShardN
             catalog.shard_set(*set).filter(|row| row.membership(region) == Some(Membership::Erasing))
         {
             let mut row = ShardSetRow::clone(row);
-            changed |= row.erased_nodes.insert(node);
+            changed |= if is_erased {
+                row.corrupt_nodes.remove(&node) | row.erased_nodes.insert(node)
+            } else {
+                row.corrupt_nodes.insert(node)
+            };
             store(catalog, row);
         }
     }

@@ -48,6 +48,8 @@ pub struct ShardSetRow {
     pub version: u64,
     /// The nodes of erasing regions that have finished.
     pub erased_nodes: BTreeSet<NodeId>,
+    /// The nodes that could not erase the set, because a volume file is corrupt. Some may have been removed since.
+    pub corrupt_nodes: BTreeSet<NodeId>,
 }
 
 impl ShardSetRow {

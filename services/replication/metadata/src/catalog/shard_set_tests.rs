@@ -135,7 +135,12 @@ fn region_drains_then_erases_and_cannot_return() {
     let eu_shard = ShardId { origin: Origin::first(EU), no: FIRST_SET };
     assert!(catalog.mirrored_shards(UK).contains(&(eu_shard, true)), "uk serves what eu wrote");
     assert!(catalog.mirrored_shards(EU).iter().all(|(shard, _)| !shard.no.is_in_set()));
+    for node in [2, 4] {
+        change(&mut catalog, ShardSetChange::ReportCorrupt { node: NodeId(node), sets: vec![FIRST_SET] })
+            .unwrap();
+    }
     confirm_erased(&mut catalog, 2);
+    assert_eq!(catalog.shard_set(FIRST_SET).unwrap().corrupt_nodes, BTreeSet::from([NodeId(4)]));
     assert_eq!(catalog.membership(EU, FIRST_SET), Some(Membership::Erasing), "node 4 has not confirmed");
     confirm_erased(&mut catalog, 4);
     assert_eq!(catalog.membership(EU, FIRST_SET), Some(Membership::Erased));

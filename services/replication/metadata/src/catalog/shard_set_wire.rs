@@ -28,6 +28,8 @@ pub enum ShardSetChange {
     FinishDraining { set: ShardNo, region: RegionId, version: u64 },
     /// Records that a node's disk no longer holds any data of these sets.
     ConfirmErased { node: NodeId, sets: Vec<ShardNo> },
+    /// Records that a node cannot erase these sets, because a volume file is corrupt.
+    ReportCorrupt { node: NodeId, sets: Vec<ShardNo> },
 }
 
 impl From<&ShardSetChange> for v1::CatalogShardSetChange {
@@ -55,6 +57,10 @@ impl From<&ShardSetChange> for v1::CatalogShardSetChange {
             ShardSetChange::ConfirmErased { node, sets } => {
                 let sets = sets.iter().map(|set| set.0.into()).collect();
                 WireChange::ConfirmErased(v1::CatalogConfirmErased { node: node.0, sets })
+            }
+            ShardSetChange::ReportCorrupt { node, sets } => {
+                let sets = sets.iter().map(|set| set.0.into()).collect();
+                WireChange::ReportCorrupt(v1::CatalogConfirmErased { node: node.0, sets })
             }
         };
         Self { change: Some(change) }
@@ -87,6 +93,10 @@ impl TryFrom<v1::CatalogShardSetChange> for ShardSetChange {
                     set: set_id(finish.set)?,
                     region: RegionId(to_u16("region", finish.region)?),
                     version: finish.version,
+                },
+                WireChange::ReportCorrupt(report) => Self::ReportCorrupt {
+                    node: NodeId(report.node),
+                    sets: report.sets.into_iter().map(set_id).collect::<Result<_, _>>()?,
                 },
                 WireChange::ConfirmErased(confirm) => Self::ConfirmErased {
                     node: NodeId(confirm.node),
@@ -163,6 +173,7 @@ fn set_to_wire(set: &ShardSetRow) -> v1::CatalogShardSet {
         priority: priority_to_wire(set.priority),
         version: set.version,
         erased_nodes: set.erased_nodes.iter().map(|node| node.0).collect(),
+        corrupt_nodes: set.corrupt_nodes.iter().map(|node| node.0).collect(),
         ..Default::default()
     };
     match &set.users {
@@ -188,6 +199,7 @@ fn set_from_wire(wire: v1::CatalogShardSet) -> Result<ShardSetRow, CatalogError>
         priority: priority_from_wire(wire.priority)?,
         users,
         version: wire.version,
+        corrupt_nodes: wire.corrupt_nodes.into_iter().map(NodeId).collect(),
         erased_nodes: wire.erased_nodes.into_iter().map(NodeId).collect(),
     })
 }

@@ -244,6 +244,9 @@ pub async fn run(command: Command) -> Outcome {
             let stream =
                 suggest::with_stream_suggestions(&admin, &args.stream, admin.get_stream(&args.stream).await)
                     .await?;
+            if let Some(message) = regions::blocked_erasure(&stream.regions) {
+                eprintln!("meridian: warning: {message}");
+            }
             print_stream(&StreamRow::from(stream), args.json)
         }
         Command::List(args) => list(args).await,

@@ -610,26 +610,34 @@ impl ShardHost {
     ///
     /// # Errors
     /// The volume or the index cannot be read or written. The call can be repeated.
-    pub async fn purge_erased(&self, shards: BTreeSet<ShardId>) -> io::Result<()> {
+    /// If a corrupt volume file makes the purge impossible, the result is `Ok` with the file's number.
+    pub async fn purge_erased(&self, shards: BTreeSet<ShardId>) -> io::Result<Option<u64>> {
         let (index, volume) = (self.shared.index.clone(), self.shared.volume.clone());
         let find_files = move || {
             shards.iter().try_for_each(|shard| index.purge_state_rows(*shard)).map_err(io::Error::other)?;
             erase::files_with_frames(&volume, &shards)
         };
-        let files = tokio::task::spawn_blocking(find_files).await??;
+        let erase::FilesToPurge { files, corrupt_file, doubtful_file } =
+            tokio::task::spawn_blocking(find_files).await??;
         let remaining_files = || -> Vec<u64> {
             let existing = self.shared.volume.file_numbers_and_lengths().into_iter().map(|(file, _)| file);
             existing.filter(|file| files.contains(file)).collect()
         };
         let guard = self.cleaner_lock.lock().await;
-        for file in remaining_files() {
+        for file in remaining_files().into_iter().filter(|file| Some(*file) != corrupt_file) {
             self.shared.index.mark_file_overdue(file).map_err(io::Error::other)?;
         }
         drop(guard);
+        if corrupt_file.is_some() {
+            return Ok(corrupt_file);
+        }
         let (mut delay, max_delay) = PURGE_POLL_DELAY_BOUNDS;
         let mut warn_at = Instant::now() + PURGE_WARNING_INTERVAL;
         while let Some(file) = remaining_files().pop() {
             if Instant::now() >= warn_at {
+                if let Some(file) = doubtful_file.filter(|file| erase::exists(&self.shared.volume, *file)) {
+                    return Err(io::Error::other(format!("volume file {file} must be scanned again")));
+                }
                 warn_at = Instant::now() + PURGE_WARNING_INTERVAL;
                 tracing::warn!(
                     file,
@@ -645,7 +653,7 @@ impl ShardHost {
         // Wait for the end of the pass that is removing the last file.
         drop(self.cleaner_lock.lock().await);
         let writer = self.shared.writer.clone();
-        tokio::task::spawn_blocking(move || writer.erase_recycled_data()).await?
+        tokio::task::spawn_blocking(move || writer.erase_recycled_data()).await?.map(|()| None)
     }
 
     /// Flushes the index and waits for the flush to complete.

@@ -10,7 +10,7 @@ use meridian_types::{Lane, Offset, ProducerId, Seq, ShardId};
 
 use crate::index::{CompactionResult, Index, IndexError};
 use crate::record::{Entry, FIXED_RECORD_BYTES};
-use crate::volume::{ReadError, ScannedEntry, ScannedFile, ScannedRound, VolumeReader};
+use crate::volume::{ReadError, ScannedEntry, ScannedFile, VolumeReader};
 use crate::{DroppedRun, FrameHeader, FrameKind, FrameLocation, invariants};
 
 /// Maximum number of frames rewritten in one step.
@@ -82,12 +82,7 @@ impl Compaction {
         let mut location_cache = LocationCache { index, prefetched_locations: HashMap::new() };
         // Do not compact a file that is damaged outside its payloads, because the scan may have missed live frames.
         let Ok(file_header) = &scanned_file.header else { return Ok(None) };
-        let is_fully_scanned = |(round, number): (&ScannedRound, u64)| {
-            round.has_intact_headers && round.unreadable_entries() == 0 && round.header.round_number == number
-        };
-        if !scanned_file.rounds.iter().zip(file_header.first_round..).all(is_fully_scanned) {
-            return Ok(None);
-        }
+        let Some(next_round_number) = scanned_file.next_round_number() else { return Ok(None) };
         for entry in scanned_file.rounds.iter().flat_map(|round| &round.entries) {
             let ScannedEntry::Frame { header, location, is_intact, .. } = entry else { continue };
             let shard = header.shard_id();
@@ -147,10 +142,7 @@ impl Compaction {
             compaction.merge_adjacent_checkpoints(shard, file_header.file_number, index, volume)?;
             shards.push_back((shard, compaction));
         }
-        let last_round_number = scanned_file
-            .rounds
-            .last()
-            .map_or(file_header.first_round.saturating_sub(1), |last| last.header.round_number);
+        let last_round_number = next_round_number.saturating_sub(1);
         Ok(Some(Self { file_number: file_header.file_number, last_round_number, shards }))
     }
 

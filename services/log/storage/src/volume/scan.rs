@@ -71,6 +71,16 @@ impl ScannedFile {
         }
         Self { header, rounds }
     }
+
+    /// Returns the number of the round that follows the scanned ones. `None` if the file is damaged outside its
+    /// payloads, so that the scan may have missed entries.
+    pub fn next_round_number(&self) -> Option<u64> {
+        let first_round = self.header.as_ref().ok()?.first_round;
+        self.rounds.iter().try_fold(first_round, |number, round| {
+            let is_complete = round.has_intact_headers && round.unreadable_entries() == 0;
+            (is_complete && round.header.round_number == number).then_some(number + 1)
+        })
+    }
 }
 
 impl ScannedEntry {

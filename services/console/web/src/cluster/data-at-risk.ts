@@ -40,7 +40,8 @@ export function dataAtRisk(risk: AtRisk | undefined): DataAtRisk {
       ? { tone: 'good', summary: '0 events', details: '' }
       : { tone: 'unknown', summary: 'unknown', details: `no data for ${pluralise(unknownShards, 'shard')}` };
   }
-  const oldest = risk.ageUnknown ? 'age unknown' : `oldest published ${formatDuration(risk.oldestMs)} ago`;
+  const age = risk.ageUnknown ? 'age unknown' : `oldest published ${formatDuration(risk.oldestMs)} ago`;
+  const oldest = events === risk.skippedEvents ? 'older than the history of the other regions' : age;
   const isLate = risk.ageUnknown || risk.oldestMs > MAX_IN_FLIGHT_MS;
   return {
     tone: isLate ? 'bad' : 'busy',

@@ -23,6 +23,7 @@ test('describes known and unknown data at risk', () => {
   });
   expect(of({ events: 7n, oldestMs: 60_000n }).tone).toBe('bad');
   expect(of({ events: 7n, ageUnknown: true }).details).toContain('age unknown');
+  expect(of({ events: 7n, skippedEvents: 7n }).details).toContain('older than the history');
   expect(of({ unknownShards: 3 })).toEqual({
     tone: 'unknown',
     summary: 'unknown',

@@ -33,6 +33,7 @@ mod rows;
 mod run;
 mod server;
 mod site;
+mod soak;
 mod text;
 mod tools;
 mod usage;
@@ -106,7 +107,7 @@ struct Args {
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
     kafka: Option<f64>,
     /// Runs the billing suite instead of the standard benchmarks. The suite measures the overhead of metering and
-    /// quotas, and the accuracy of quotas. Its benchmarks are metering, neighbour, region, decision and rating. A PART
+    /// quotas, and the accuracy of quotas. Its benchmarks are metering, neighbour, region, decision, rating and ledger. A PART
     /// below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
     billing: Option<f64>,
@@ -114,6 +115,10 @@ struct Args {
     /// scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["billing", "kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
     links: Option<f64>,
+    /// Runs the soak test for MINUTES instead of the standard benchmarks. Its chart is written next to --out, or to
+    /// soak.svg.
+    #[arg(long, value_name = "MINUTES", num_args = 0..=1, default_missing_value = "30", conflicts_with_all = ["links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "only", "case", "turns", "records"])]
+    soak: Option<f64>,
     /// Lists the benchmarks and their cases.
     #[arg(long)]
     list: bool,
@@ -202,7 +207,7 @@ async fn async_main() -> ExitCode {
 
 async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
     if let Some(scale) =
-        args.retention.or(args.groups).or(args.queues).or(args.kafka).or(args.billing).or(args.links)
+        args.retention.or(args.groups).or(args.queues).or(args.kafka).or(args.billing).or(args.links).or(args.soak)
     {
         let report = match (args.groups, args.queues, args.kafka) {
             (Some(_), ..) => groups::measure(scale, &args.only, dir).await?,
@@ -210,6 +215,10 @@ async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
             (.., Some(_)) => Box::pin(listener::measure(scale, &args.only, dir)).await?,
             _ if args.billing.is_some() => Box::pin(billing::measure(scale, &args.only, dir)).await?,
             _ if args.links.is_some() => Box::pin(links::measure(scale, &args.only, dir)).await?,
+            _ if args.soak.is_some() => {
+                let chart_path = args.out.clone().unwrap_or_else(|| "soak".into()).with_extension("svg");
+                Box::pin(soak::measure(scale, dir, &chart_path)).await?
+            }
             (None, None, None) => retention::measure(scale, &args.only, dir).await?,
         };
         match &args.out {

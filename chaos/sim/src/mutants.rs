@@ -48,6 +48,7 @@ pub fn violated_invariant(mutant: Mutant) -> Invariant {
         | Mutant::PastIsReplayed
         | Mutant::MarkForgotten
         | Mutant::ReleasedTooEarly
+        | Mutant::OverlapAckedEarly
         | Mutant::TruncationForgotten => Invariant::RecoveryMatchesDisk,
         Mutant::LeasedBeforeKept | Mutant::CommitNotFenced => Invariant::OneHolder,
         Mutant::CommitsWhatWasRead => Invariant::CommittedWasHandled,
@@ -63,7 +64,7 @@ pub fn violated_invariant(mutant: Mutant) -> Invariant {
 }
 
 /// Runs up to `max_seeds` seeds starting at `first_seed`, until one exposes the mutant. A mutant that needs topology
-/// changes starts at the first seed that has them.
+/// changes or overlapping rounds starts at the first seed that has them.
 pub fn find_seed_exposing_mutant(
     mutant: Mutant,
     first_seed: u64,
@@ -74,6 +75,7 @@ pub fn find_seed_exposing_mutant(
         Invariant::Residency | Invariant::DrainLosesNothing | Invariant::LinkControls => {
             first_seed.max(topology::FIRST_TOPOLOGY_SEED)
         }
+        _ if mutant == Mutant::OverlapAckedEarly => first_seed.max(topology::FIRST_TOPOLOGY_SEED),
         _ => first_seed,
     };
     let mut first_catching_run: Option<(u64, Violation)> = None;

@@ -56,6 +56,8 @@ pub struct Node {
     pub process: Option<Process>,
     /// Like `stored_logs`, but including the entries that were being written when the process stopped.
     pub logs_with_unfinished_writes: BTreeMap<ShardId, StoredLog>,
+    /// The same with only the first of two unfinished rounds. Empty unless two rounds were in flight.
+    pub logs_with_first_unfinished_round: BTreeMap<ShardId, StoredLog>,
     /// The simulated time, in microseconds, until which the process is paused.
     pub frozen_until_us: u64,
     /// Whether the disk has no space for another file.
@@ -158,6 +160,7 @@ impl Node {
             clock_skew_ms: 0,
             stored_logs: BTreeMap::new(),
             logs_with_unfinished_writes: BTreeMap::new(),
+            logs_with_first_unfinished_round: BTreeMap::new(),
             placement: Placement::default(),
             applied_placement_commands: 0,
             catalog,

@@ -54,6 +54,12 @@ fn invariants_hold_while_regions_and_links_change() {
     check_histories(topology_seeds(100), EXPECTED_TOPOLOGY_COVERAGE);
 }
 
+#[test]
+fn invariants_hold_with_two_rounds_in_flight() {
+    let seeds = topology_seeds(24).map(|seed| seed + 1);
+    check_histories(seeds, &["fault: crash with two rounds in flight"]);
+}
+
 /// Checks that no seed violates an invariant, and that a full run reaches every expected label.
 fn check_histories(seeds: impl Iterator<Item = u64> + Send, expected_labels: &[&str]) {
     let is_full_run = std::env::var("MERIDIAN_SEED").is_err();

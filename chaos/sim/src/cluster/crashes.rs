@@ -5,7 +5,7 @@ use meridian_storage::{PowerLossMode, VolumeError};
 use meridian_types::{NodeId, ShardId};
 use rand::RngExt as _;
 
-use super::{Event, ProcessId, SimCluster, labels, restore, rows};
+use super::{Event, ProcessId, SimCluster, labels, overlap, restore, rows};
 use crate::check::stored::{self, StoredLog};
 use crate::check::{Invariant, doubt};
 
@@ -40,7 +40,14 @@ impl SimCluster {
                 .or_default()
                 .apply(entry, &self.checkers.reference_log);
         }
-        if should_crash_mid_round && !round_entries.is_empty() && !node.disk.crashed() {
+        // Leave out runs with bit flips, whose checks assume that only the last round can be torn.
+        let may_overlap =
+            overlap::overlaps_rounds(self.seed) && self.swarm_config.fault_weights.bit_flip == 0;
+        if may_overlap && round_entries.len() > 1 && !node.disk.crashed() {
+            let (volume, reference) = (&mut process.volume, &self.checkers.reference_log);
+            overlap::crash_with_two_rounds(node, volume, &round_entries, reference, &mut self.rng);
+            self.coverage.record_hit("fault: crash with two rounds in flight");
+        } else if should_crash_mid_round && !round_entries.is_empty() && !node.disk.crashed() {
             // Crash during the write or the fsync of the pending entries.
             node.disk.crash_at_operation(node.disk.op_count() + ops_until_crash);
             let _ = process.volume.write_round(&round_entries);
@@ -148,6 +155,7 @@ impl SimCluster {
             }
             let synced_log = node.stored_logs.get(&shard).unwrap_or(&empty_log);
             let in_flight_log = node.logs_with_unfinished_writes.get(&shard).unwrap_or(synced_log);
+            let first_round_log = node.logs_with_first_unfinished_round.get(&shard).unwrap_or(synced_log);
             let applied_mark =
                 report.recovered.shards.get(&shard).map(|state| state.applied_seq).unwrap_or_default();
             let versions_before_damage = synced_log.versions_before_damage.clone();
@@ -164,14 +172,18 @@ impl SimCluster {
                 let applied_seq = shard_host
                     .map(|shard_host| shard_host.replica.log_positions().applied)
                     .unwrap_or_default();
-                recovery_result = recovery_result.and(stored::check_past_incarnation_recovery(
-                    id,
-                    shard,
-                    synced_log,
-                    in_flight_log,
-                    &log.frames,
-                    applied_seq,
-                ));
+                let check = |unsynced_log| {
+                    stored::check_past_incarnation_recovery(
+                        id,
+                        shard,
+                        synced_log,
+                        unsynced_log,
+                        &log.frames,
+                        applied_seq,
+                    )
+                };
+                recovery_result =
+                    recovery_result.and(check(first_round_log).or_else(|_| check(in_flight_log)));
                 surviving_shards.push((shard, log.last_seq()));
                 log.versions_before_damage.clear();
             } else if node.bits_flipped {
@@ -194,18 +206,16 @@ impl SimCluster {
                         .push(StoredLog { versions_before_damage: Vec::new(), ..synced_log.clone() });
                 }
             } else {
-                recovery_result = recovery_result.and(stored::check_recovery(
-                    id,
-                    shard,
-                    synced_log,
-                    in_flight_log,
-                    &log.frames,
-                    promised_epoch,
-                ));
+                let check = |unsynced_log| {
+                    stored::check_recovery(id, shard, synced_log, unsynced_log, &log.frames, promised_epoch)
+                };
+                recovery_result =
+                    recovery_result.and(check(first_round_log).or_else(|_| check(in_flight_log)));
             }
             node.stored_logs.insert(shard, log);
         }
         node.logs_with_unfinished_writes = node.stored_logs.clone();
+        node.logs_with_first_unfinished_round.clear();
         let boot_number = process.boot_number;
         if found_damage && !node.bits_flipped {
             recovery_result =

@@ -18,6 +18,7 @@ mod link_controls;
 mod links;
 mod messages;
 mod observe;
+mod overlap;
 mod placement;
 mod recovery;
 mod regions;

@@ -92,11 +92,13 @@ pub enum Mutant {
     DrainNotAwaited,
     /// The frames that a link receives are not charged against its bandwidth limit.
     LimitNotCharged,
+    /// Two rounds in flight are both acknowledged as soon as the later one is synced.
+    OverlapAckedEarly,
 }
 
 impl Mutant {
     /// All mutants.
-    pub const ALL: [Self; 41] = [
+    pub const ALL: [Self; 42] = [
         Self::AckBeforeFlush,
         Self::PromiseNotSynced,
         Self::OldEpochCounts,
@@ -138,6 +140,7 @@ impl Mutant {
         Self::ResidencyIgnored,
         Self::DrainNotAwaited,
         Self::LimitNotCharged,
+        Self::OverlapAckedEarly,
     ];
 }
 

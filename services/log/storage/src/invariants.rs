@@ -12,6 +12,12 @@ pub(crate) fn must_rewrite_log_ends() -> bool {
     !mutant::is(Mutant::TruncationForgotten)
 }
 
+/// A round may be acknowledged only once it and all earlier rounds are synced, because recovery discards a complete
+/// round that follows a torn one.
+pub(crate) fn must_await_earlier_rounds() -> bool {
+    !mutant::is(Mutant::OverlapAckedEarly)
+}
+
 /// A frame must be retained while any key-value state that it wrote (such as a consumer group's position) is current,
 /// because a new replica can get that state only from the frame.
 pub(crate) fn must_retain_frame(has_live_rows: bool) -> bool {

@@ -41,7 +41,7 @@ pub use seq_ranges::SeqRanges;
 pub use state_row::{MAX_STATE_KEY_BYTES, MAX_STATE_ROWS, StateRow};
 pub use volume::{
     Damage, DamageKind, Extent, FramePrefixes, PendingReplayPoints, ReadError, RecoveredShard,
-    RecoveredVolume, ReplayPoint, RoundTiming, ScannedEntry, ScannedFile, ScannedRound, SpanReader, TornTail,
-    Volume, VolumeConfig, VolumeError, VolumeReader, WriteError,
+    RecoveredVolume, ReplayPoint, RoundTiming, RoundWrite, ScannedEntry, ScannedFile, ScannedRound,
+    SpanReader, TornTail, Volume, VolumeConfig, VolumeError, VolumeReader, WriteError,
 };
 pub use writer::{FlushedSubmission, Submission, VolumeWriter, WriterConfig, WriterHandle};

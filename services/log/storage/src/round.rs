@@ -8,7 +8,7 @@
 //! | offset | bytes | field |
 //! | --- | --- | --- |
 //! | 0 | 4 | `MRDN` |
-//! | 4 | 2 | version: 1 |
+//! | 4 | 2 | version: 1, or 2 if the round was started before the previous round was synced |
 //! | 6 | 2 | reserved: zero |
 //! | 8 | 8 | generation of the file |
 //! | 16 | 8 | round number, contiguous across files, from 1 |
@@ -27,8 +27,10 @@ use crate::identity::VolumeSecret;
 use crate::record::{Entry, VolumeRecord};
 
 pub const ROUND_HEADER_BYTES: usize = 64;
-/// The only version of the write round format that this build reads and writes.
+/// The version of a round that was started after all earlier rounds were synced.
 pub const ROUND_VERSION: u16 = 1;
+/// The version of a round that [overlaps](RoundHeader::overlaps_previous) the previous one. Release 0.2.0 rejects it.
+pub const OVERLAPPING_ROUND_VERSION: u16 = 2;
 
 /// The smallest unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
@@ -65,6 +67,9 @@ pub struct RoundHeader {
     pub entry_count: u32,
     /// The CRC of the round's body, which holds the entries.
     pub body_crc: u32,
+    /// Whether the round was started while the previous round was in flight. If so, this header proves only that the
+    /// rounds before the previous one were synced.
+    pub overlaps_previous: bool,
 }
 
 /// An error from decoding a round header.
@@ -89,7 +94,8 @@ impl RoundHeader {
     pub fn encode(&self, seed: CrcSeed) -> [u8; ROUND_HEADER_BYTES] {
         let mut out = [0u8; ROUND_HEADER_BYTES];
         out[..4].copy_from_slice(ROUND_MAGIC);
-        out[4..6].copy_from_slice(&ROUND_VERSION.to_le_bytes());
+        let version = if self.overlaps_previous { OVERLAPPING_ROUND_VERSION } else { ROUND_VERSION };
+        out[4..6].copy_from_slice(&version.to_le_bytes());
         out[8..16].copy_from_slice(&self.generation.to_le_bytes());
         out[16..24].copy_from_slice(&self.round_number.to_le_bytes());
         out[24..32].copy_from_slice(&self.byte_offset.to_le_bytes());
@@ -137,6 +143,7 @@ impl RoundHeader {
         if header_bytes[..4] != *ROUND_MAGIC {
             return Err(RoundError::NotARound);
         }
+        let version = u16::from_le_bytes([header_bytes[4], header_bytes[5]]);
         let header = Self {
             generation: u64_at(header_bytes, 8),
             round_number: u64_at(header_bytes, 16),
@@ -144,6 +151,7 @@ impl RoundHeader {
             body_len: u32_at(header_bytes, 32),
             entry_count: u32_at(header_bytes, 36),
             body_crc: u32_at(header_bytes, 40),
+            overlaps_previous: version == OVERLAPPING_ROUND_VERSION,
         };
         if CrcSeed::new(secret, header.generation).crc(&header_bytes[..HEADER_CRC_POSITION])
             != u32_at(header_bytes, HEADER_CRC_POSITION)
@@ -151,9 +159,10 @@ impl RoundHeader {
         {
             return Err(RoundError::NotARound);
         }
-        match u16::from_le_bytes([header_bytes[4], header_bytes[5]]) {
-            ROUND_VERSION if header_bytes[44..60] == [0; 16] && header_bytes[6..8] == [0; 2] => Ok(header),
-            version => Err(RoundError::Version(version)),
+        let reserved_bytes_are_zero = header_bytes[44..60] == [0; 16] && header_bytes[6..8] == [0; 2];
+        match version {
+            ROUND_VERSION | OVERLAPPING_ROUND_VERSION if reserved_bytes_are_zero => Ok(header),
+            _ => Err(RoundError::Version(version)),
         }
     }
 }
@@ -180,6 +189,7 @@ pub struct RoundBuilder {
     last_payload_end: usize,
     /// Whether at least one whole sector contains no payload bytes.
     has_sector_without_payload: bool,
+    overlaps_previous: bool,
 }
 
 impl RoundBuilder {
@@ -191,6 +201,7 @@ impl RoundBuilder {
             entry_count: 0,
             last_payload_end: ROUND_HEADER_BYTES,
             has_sector_without_payload: false,
+            overlaps_previous: false,
         };
         builder.clear();
         builder
@@ -202,13 +213,18 @@ impl RoundBuilder {
         self.body_len = 0;
         self.entry_count = 0;
         (self.last_payload_end, self.has_sector_without_payload) = (ROUND_HEADER_BYTES, false);
+        self.overlaps_previous = false;
+    }
+
+    /// Sets [`RoundHeader::overlaps_previous`] until the builder is cleared.
+    pub fn set_overlaps_previous(&mut self, overlaps_previous: bool) {
+        self.overlaps_previous = overlaps_previous;
     }
 
     /// Appends an entry and returns the entry's byte offset in the round. A moved frame is preceded by a record, and
     /// the returned offset is that of the frame, after the record.
     pub fn push(&mut self, entry: &Entry) -> u64 {
-        // Strip any padding left by an earlier `seal`. That happens after an empty write round, or after a write that
-        // failed on a full disk.
+        // Strip any padding left by an earlier `seal`.
         self.buf.set_len(ROUND_HEADER_BYTES + self.body_len);
         let record = match entry {
             Entry::Frame(_) => None,
@@ -286,10 +302,16 @@ impl RoundBuilder {
             body_len: self.body_len as u32,
             entry_count: self.entry_count,
             body_crc: seed.crc(&self.buf.bytes()[ROUND_HEADER_BYTES..body_end]),
+            overlaps_previous: self.overlaps_previous,
         };
         self.buf.pad_to_block();
         self.buf.bytes_mut()[..ROUND_HEADER_BYTES].copy_from_slice(&header.encode(seed));
         debug_assert_eq!(self.buf.len() % BLOCK_BYTES, 0);
+        self.buf.bytes()
+    }
+
+    /// Returns the bytes that [`RoundBuilder::seal`] last returned.
+    pub(crate) fn sealed_bytes(&self) -> &[u8] {
         self.buf.bytes()
     }
 }

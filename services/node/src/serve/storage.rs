@@ -11,7 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_metadata::CatalogHandle;
-use meridian_metadata::catalog::{RetentionPolicy as CatalogRetention, ShardWrite, StreamRow, accepts_write};
+use meridian_metadata::catalog::{
+    FeatureLevel, RetentionPolicy as CatalogRetention, ShardWrite, StreamRow, accepts_write,
+};
 use meridian_region::{BootstrapError, GapRecorder, mirrored_seq_lookup};
 use meridian_shard::{
     CleanerConfig, CleanupReport, EarlyDeletion, Election, HostConfig, LaneRetention, Placement,
@@ -135,6 +137,7 @@ impl Storage {
             .retention_holds()
             .set_policy(fully_mirrored_seq_of.clone(), node.config.storage.held_for_regions.get());
         let mut tasks = JoinSet::new();
+        tasks.spawn(enable_overlapping_rounds(node.catalog.clone(), writer.clone()));
         tasks.spawn({
             let shard_host = shard_host.clone();
             async move { shard_host.run_index_flusher().await }
@@ -249,6 +252,17 @@ fn log_recovery(recovered: &RecoveredVolume) {
     for damage in &recovered.damage {
         tracing::error!(%damage, "found damage in the volume; the affected data is quarantined");
     }
+}
+
+/// Lets the writer overlap rounds once the node can no longer be downgraded to a release that cannot read them.
+async fn enable_overlapping_rounds(catalog: CatalogHandle, writer: WriterHandle) {
+    let mut catalog_changes = catalog.watch_applied();
+    while catalog.state().feature_level() < FeatureLevel::V0_3.number() {
+        if catalog_changes.changed().await.is_err() {
+            return;
+        }
+    }
+    writer.enable_overlapping_rounds();
 }
 
 /// Spawns a task that performs small volume writes directly on the runtime's threads. See

@@ -12,7 +12,7 @@ use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, OFlag, PosixFadviseAdvice, fallocate, posix_fadvise};
 use nix::sys::statfs::{self, FsType, fstatfs};
 use nix::sys::statvfs::statvfs;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 
 use super::data_dir::DataDir;
 use super::io_mode::{IoMode, IoModeChange, IoModeSelector};
@@ -27,7 +27,16 @@ pub struct RealDisk {
     data_dir: Arc<DataDir>,
     // Kept open only for its lock, which the OS releases when the process exits, even on `kill -9`.
     lock_file: File,
-    mode_selector: Arc<Mutex<IoModeSelector>>,
+    io_modes: Arc<IoModes>,
+}
+
+/// State shared by all descriptors that choose between direct and buffered I/O.
+#[derive(Debug, Default)]
+struct IoModes {
+    selector: Mutex<IoModeSelector>,
+    /// Shared by direct writes, and exclusive for a buffered write. One cached folio can span two adjacent rounds. If a
+    /// buffered write dirties the folio during a direct write to it, Linux fails the next fsync.
+    write_lock: RwLock<()>,
 }
 
 impl RealDisk {
@@ -54,7 +63,7 @@ impl RealDisk {
         if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             File::open(parent)?.sync_all()?;
         }
-        Ok(Self { data_dir: Arc::new(DataDir::open(dir)?), lock_file, mode_selector: Arc::default() })
+        Ok(Self { data_dir: Arc::new(DataDir::open(dir)?), lock_file, io_modes: Arc::default() })
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -67,11 +76,7 @@ impl RealDisk {
         Ok((path, file))
     }
 
-    fn open_direct(
-        &self,
-        name: &str,
-        mode_selector: Option<Arc<Mutex<IoModeSelector>>>,
-    ) -> io::Result<Arc<dyn DiskFile>> {
+    fn open_direct(&self, name: &str, io_modes: Option<Arc<IoModes>>) -> io::Result<Arc<dyn DiskFile>> {
         let (path, file) = self.open_file(OpenOptions::new().read(true).write(true), name)?;
         let direct_writer = if is_direct_io_safe(fstatfs(&file)?.filesystem_type()) {
             match OpenOptions::new().write(true).custom_flags(OFlag::O_DIRECT.bits()).open(&path) {
@@ -82,8 +87,7 @@ impl RealDisk {
         } else {
             None
         };
-        let write_timer =
-            mode_selector.map(|mode_selector| WriteTimer { mode_selector, unsynced_write: Mutex::default() });
+        let write_timer = io_modes.map(|io_modes| WriteTimer { io_modes, unsynced_write: Mutex::default() });
         Ok(Arc::new(RealFile {
             data_dir: Arc::clone(&self.data_dir),
             path,
@@ -122,7 +126,7 @@ impl Disk for RealDisk {
     }
 
     fn open_for_synced_writes(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        self.open_direct(name, Some(Arc::clone(&self.mode_selector)))
+        self.open_direct(name, Some(Arc::clone(&self.io_modes)))
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
@@ -190,7 +194,7 @@ struct RealFile {
 
 /// Times each round (one write and fsync), and feeds the result to the I/O mode selector.
 struct WriteTimer {
-    mode_selector: Arc<Mutex<IoModeSelector>>,
+    io_modes: Arc<IoModes>,
     /// The mode, size and start time of the write that is not yet synced.
     unsynced_write: Mutex<Option<(IoMode, usize, Instant)>>,
 }
@@ -198,7 +202,7 @@ struct WriteTimer {
 impl WriteTimer {
     fn record_sync(&self) {
         let Some((mode, bytes, started)) = self.unsynced_write.lock().take() else { return };
-        let mode_change = self.mode_selector.lock().record_write(mode, bytes, started.elapsed());
+        let mode_change = self.io_modes.selector.lock().record_write(mode, bytes, started.elapsed());
         if let Some(IoModeChange { is_for_large_writes, mode, mb_per_sec, other_mb_per_sec }) = mode_change {
             let (rounds, way) = (if is_for_large_writes { "large" } else { "small" }, mode.name());
             let (mb_per_sec, other_mb_per_sec) = (mb_per_sec.round(), other_mb_per_sec.round());
@@ -352,10 +356,17 @@ impl DiskFile for RealFile {
             .as_ref()
             .filter(|usable_direct_writer| usable_direct_writer.can_write(bytes, byte_offset));
         let mut io_mode = IoMode::Direct;
-        if let (Some(timer), Some(_)) = (&self.write_timer, usable_direct_writer) {
-            io_mode = timer.mode_selector.lock().choose_mode(bytes.len());
-            *timer.unsynced_write.lock() = Some((io_mode, bytes.len(), Instant::now()));
-        }
+        let _write_guards =
+            self.write_timer.as_ref().filter(|_| usable_direct_writer.is_some()).map(|timer| {
+                io_mode = timer.io_modes.selector.lock().choose_mode(bytes.len());
+                let write_lock = &timer.io_modes.write_lock;
+                let guards = match io_mode {
+                    IoMode::Direct => (Some(write_lock.read()), None),
+                    IoMode::Buffered => (None, Some(write_lock.write())),
+                };
+                *timer.unsynced_write.lock() = Some((io_mode, bytes.len(), Instant::now()));
+                guards
+            });
         let usable_direct_writer = usable_direct_writer
             .filter(|_| io_mode == IoMode::Direct)
             .and_then(|usable_direct_writer| usable_direct_writer.write(bytes, byte_offset));

@@ -5,7 +5,8 @@
 //! - [`SimDisk::lose_power`] keeps any subset of the unsynced sectors and name changes.
 //! - [`SimDisk::kill`] ends the process. The page cache survives, unsynced.
 //! - [`SimDisk::crash_at_operation`] places either event in the middle of the n-th operation.
-//! - A failed fsync ([`SimDisk::fail_sync`]) leaves pages that are readable but not on disk, as on Linux.
+//! - A failed fsync ([`SimDisk::fail_sync`]) leaves pages that are readable but not on disk, as on Linux. It also fails
+//!   the next fsync of each other open descriptor of the file.
 //! - A failed write ([`SimDisk::fail_write`]) leaves any prefix of its bytes, as direct I/O can.
 //! - Tests can set a capacity ([`SimDisk::set_capacity`]) or a quota ([`SimDisk::set_quota`]), flip bits
 //!   ([`SimDisk::flip_bits`]) and lose files ([`SimDisk::lose_file`]).
@@ -14,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
@@ -76,6 +78,7 @@ struct FileContent {
     /// Sectors that a failed fsync did not write. The page cache marks them as clean, although their data never reached
     /// the disk.
     lost_sectors: BTreeSet<usize>,
+    failed_syncs: u64,
 }
 
 impl SimDisk {
@@ -214,7 +217,13 @@ impl SimDisk {
     }
 
     fn new_handle(&self, state: &SimDiskState, file_id: u64) -> Arc<dyn DiskFile> {
-        Arc::new(SimFile { state: Arc::clone(&self.state), generation: state.process_generation, file_id })
+        let failed_syncs = state.files.get(&file_id).map_or(0, |content| content.failed_syncs);
+        Arc::new(SimFile {
+            state: Arc::clone(&self.state),
+            generation: state.process_generation,
+            file_id,
+            known_failed_syncs: AtomicU64::new(failed_syncs),
+        })
     }
 }
 
@@ -410,6 +419,8 @@ struct SimFile {
     state: Arc<Mutex<SimDiskState>>,
     generation: u64,
     file_id: u64,
+    /// Number of the file's failed syncs that this descriptor has reported, or that preceded it.
+    known_failed_syncs: AtomicU64,
 }
 
 impl SimFile {
@@ -514,9 +525,12 @@ impl DiskFile for SimFile {
             }
             if should_fail(&mut state.syncs_until_failure) {
                 content.fail_sync(&mut state.rng);
-                return Err(io::Error::other("simulated EIO"));
+                content.failed_syncs += 1;
             }
             content.sync();
+            if self.known_failed_syncs.swap(content.failed_syncs, Ordering::Relaxed) != content.failed_syncs {
+                return Err(io::Error::other("simulated EIO"));
+            }
             Ok(())
         })
     }

@@ -45,6 +45,8 @@ const ZEROED_BYTES_PER_SYNC: u64 = 1024 * 1024;
 const READY_MARGINS_PER_FILE: u64 = 4;
 /// Size from which a round (one write and fsync) counts as large.
 const LARGE_ROUND_BYTES: u64 = 256 * 1024;
+/// Number of consecutive small rounds after which zeroing resumes. Heavy writes include some small rounds.
+const SMALL_ROUNDS_TO_RESUME: u64 = 8;
 /// Zeroing of spare files pauses while the volume's writes are large. This is the interval between checks of whether
 /// zeroing can resume.
 const PAUSED_ZEROING_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -67,7 +69,8 @@ pub struct FilePool {
     file_creation_lock: Mutex<()>,
     next_file_id: AtomicU64,
     is_disk_full: AtomicBool,
-    last_round_large: AtomicBool,
+    has_large_rounds: AtomicBool,
+    small_rounds_in_a_row: AtomicU64,
     /// Bytes written to the volume since startup.
     written_bytes: AtomicU64,
     bytes_left_in_file: AtomicU64,
@@ -130,7 +133,8 @@ impl FilePool {
             file_creation_lock: Mutex::new(()),
             next_file_id: AtomicU64::new(next_id),
             is_disk_full: AtomicBool::new(false),
-            last_round_large: AtomicBool::new(false),
+            has_large_rounds: AtomicBool::new(false),
+            small_rounds_in_a_row: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
             bytes_left_in_file: AtomicU64::new(0),
             is_current_file_zeroed: AtomicBool::new(true),
@@ -183,7 +187,7 @@ impl FilePool {
                 Err(error) => {
                     // Resume the background zeroing thread. After a large write the thread pauses until the next small
                     // write, which would never happen on a full disk.
-                    self.last_round_large.store(false, Ordering::Relaxed);
+                    self.has_large_rounds.store(false, Ordering::Relaxed);
                     return Err(error);
                 }
             }
@@ -296,17 +300,24 @@ impl FilePool {
 
     /// Records a volume write of `bytes`. `remaining_bytes` is the space that the file had left before the write.
     pub fn record_round(&self, bytes: u64, elapsed: Duration, remaining_bytes: u64) {
-        let is_large_round = bytes >= LARGE_ROUND_BYTES;
-        if is_large_round {
+        if bytes >= LARGE_ROUND_BYTES {
+            self.small_rounds_in_a_row.store(0, Ordering::Relaxed);
+            self.has_large_rounds.store(true, Ordering::Relaxed);
             self.zeroing_benefit.lock().record_round(
                 self.is_current_file_zeroed.load(Ordering::Relaxed),
                 bytes,
                 elapsed,
             );
+        } else if self.small_rounds_in_a_row.fetch_add(1, Ordering::Relaxed) + 1 >= SMALL_ROUNDS_TO_RESUME {
+            self.has_large_rounds.store(false, Ordering::Relaxed);
         }
-        self.last_round_large.store(is_large_round, Ordering::Relaxed);
         self.written_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.bytes_left_in_file.store(remaining_bytes.saturating_sub(bytes), Ordering::Relaxed);
+    }
+
+    /// Records that the volume has nothing to write, so that zeroing resumes.
+    pub fn record_idle(&self) {
+        self.has_large_rounds.store(false, Ordering::Relaxed);
     }
 
     /// Returns an unused file to the pool. A file borrowed from the reserve is deleted instead.
@@ -335,7 +346,7 @@ impl FilePool {
     /// Stops background filling. The next process removes any partial file left behind.
     pub fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
-        self.last_round_large.store(false, Ordering::Relaxed);
+        self.has_large_rounds.store(false, Ordering::Relaxed);
         self.file_taken_signal.notify_all();
     }
 
@@ -357,7 +368,7 @@ impl FilePool {
         if duty_percent == 100 {
             // Make the background zeroing thread stop pausing for large writes, because the thread may hold
             // `file_creation_lock` during such a pause.
-            self.last_round_large.store(false, Ordering::Relaxed);
+            self.has_large_rounds.store(false, Ordering::Relaxed);
             self.has_waiter.store(true, Ordering::Relaxed);
         }
         let _guard = self.file_creation_lock.lock();
@@ -469,7 +480,7 @@ impl FilePool {
     /// file. After a pause, checks that the disk still has space for `missing_bytes`.
     fn wait_until_zeroing_worthwhile(&self, missing_bytes: u64) -> io::Result<()> {
         let should_zero_now =
-            || !self.last_round_large.load(Ordering::Relaxed) || self.zeroing_benefit.lock().is_worthwhile();
+            || !self.has_large_rounds.load(Ordering::Relaxed) || self.zeroing_benefit.lock().is_worthwhile();
         if should_zero_now() {
             return Ok(());
         }

@@ -1,7 +1,7 @@
 //! The volume: a node's append-only store, shared by all its shards, and the source of truth.
 //!
 //! It has a single synchronous writer and no threads, and reads the clock only to time the disk, so the simulation can
-//! drive it directly. It writes in rounds (one write and fsync each). It never writes round n+1 before round n is
+//! drive it directly. It writes in rounds (one write and fsync each). It never writes round n+2 before round n is
 //! synced, never rewrites a block with acknowledged bytes, and never continues after a failed sync.
 
 mod buffer_pool;
@@ -23,16 +23,17 @@ mod replay_point;
 mod reserve;
 mod reserve_loan;
 mod rollover;
+mod round_write;
+mod rounds;
 mod scan;
 mod span_cache;
 mod span_reader;
 mod survey;
 mod zeroing;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use meridian_types::{Seq, ShardId};
 
@@ -40,14 +41,16 @@ pub use error::{ReadError, VolumeError, WriteError};
 pub use extent::Extent;
 pub use file_header::{FileHeader, FileHeaderError, file_name, file_number};
 pub(crate) use file_pool::FilePool;
-pub use frame_prefixes::FramePrefixes;
 pub use frame_cache::ReadPurpose;
+pub use frame_prefixes::FramePrefixes;
 pub use reader::VolumeReader;
 pub use recovery::{Damage, DamageKind, RecoveredVolume, TornTail};
 pub use released::ReleasedFiles;
 pub use replay::RecoveredShard;
 pub use replay_point::{PendingReplayPoints, ReplayPoint};
 pub(crate) use reserve::free_space_for_startup;
+pub use round_write::{RoundTiming, RoundWrite};
+pub(crate) use rounds::entries_that_fit;
 pub use scan::{ScannedEntry, ScannedFile, ScannedRound};
 pub use span_reader::SpanReader;
 pub(crate) use survey::read_released_files;
@@ -57,12 +60,13 @@ use crate::aligned::BLOCK_BYTES;
 use crate::disk::{Disk, is_disk_full};
 use crate::identity::DiskIdentity;
 use crate::location::FrameLocation;
-use crate::record::{Entry, Promise};
+use crate::record::Promise;
 use crate::round::RoundBuilder;
 use file_cache::VolumeFiles;
 use reader::ReadCaches;
 use recovery::{Recovery, WritePosition, max_round_len, padded_round_len};
 use reserve_loan::ReserveLoan;
+use rounds::RoundInFlight;
 use survey::DirListing;
 
 /// The marker file shows that the directory once had volume files, which distinguishes data loss from a new volume.
@@ -110,23 +114,6 @@ impl VolumeConfig {
     }
 }
 
-/// The result of adding an entry to the pending round.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum StageResult {
-    Added,
-    /// The round is full; the entry was not added.
-    Full,
-}
-
-/// The duration of a non-empty round (one write and fsync).
-#[derive(Clone, Copy, Debug)]
-pub struct RoundTiming {
-    /// Time to write and sync the round.
-    pub total_time: Duration,
-    /// Time spent in the sync alone.
-    pub sync_time: Duration,
-}
-
 /// The end of a shard's log.
 #[derive(Clone, Copy, Debug)]
 struct ShardLogEnd {
@@ -142,7 +129,7 @@ pub struct Volume {
     identity: DiskIdentity,
     files: Arc<VolumeFiles>,
     file_pool: Arc<FilePool>,
-    /// Where the next write goes. `None` until a file is open for writing.
+    /// The end of the last synced round. `None` until a file is open for writing.
     write_position: Option<WritePosition>,
     next_file_number: u64,
     next_round: u64,
@@ -165,12 +152,10 @@ pub struct Volume {
     is_clean: bool,
     replay_points: PendingReplayPoints,
     read_caches: Arc<ReadCaches>,
-    staged_round: RoundBuilder,
-    staged_frame_ranges: Vec<Option<(u64, u32)>>,
-    /// Each shard's last frame in the pending write, with byte offsets relative to the start of that write.
-    staged_log_ends: HashMap<ShardId, ShardLogEnd>,
-    staged_promises: Vec<Promise>,
-    staged_in_doubt_seqs: Vec<(ShardId, Option<Seq>)>,
+    /// The rounds that have begun and are not yet reported as synced, oldest first. At most two.
+    rounds_in_flight: VecDeque<RoundInFlight>,
+    /// Round buffers that are not in use.
+    spare_builders: Vec<RoundBuilder>,
     /// Called with the timing of each non-empty round.
     round_observer: Option<Box<dyn Fn(RoundTiming) + Send>>,
     /// The first fatal error. Once set, all writes fail.
@@ -280,11 +265,8 @@ impl Volume {
             is_clean,
             replay_points: PendingReplayPoints::default(),
             read_caches: Arc::new(ReadCaches::new(config.file_bytes)),
-            staged_round: RoundBuilder::new(config.max_round_bytes),
-            staged_frame_ranges: Vec::new(),
-            staged_log_ends: HashMap::new(),
-            staged_promises: Vec::new(),
-            staged_in_doubt_seqs: Vec::new(),
+            rounds_in_flight: VecDeque::new(),
+            spare_builders: Vec::new(),
             round_observer: None,
             fatal_error: None,
         };
@@ -345,7 +327,7 @@ impl Volume {
         self.round_observer = Some(Box::new(observer));
     }
 
-    /// Returns the number of the next round. All earlier rounds are synced.
+    /// Returns the number of the first round that is not synced.
     pub fn next_round(&self) -> u64 {
         self.next_round
     }
@@ -357,41 +339,6 @@ impl Volume {
 
     pub(crate) fn file_pool(&self) -> Arc<FilePool> {
         Arc::clone(&self.file_pool)
-    }
-
-    /// Writes the entries as one round and syncs the round. Returns one item per entry: the location of a frame, or
-    /// `None` for an entry that is not a frame.
-    ///
-    /// # Errors
-    /// After [`WriteError::Fatal`] every later call fails too. After any other error nothing was written.
-    pub fn write_round(&mut self, entries: &[Entry]) -> Result<Vec<Option<FrameLocation>>, WriteError> {
-        let mut locations = Vec::with_capacity(entries.len());
-        let result = self.stage_all(entries).and_then(|()| self.commit_round(&mut locations));
-        self.discard_round();
-        result.map(|()| locations)
-    }
-
-    fn stage_all(&mut self, entries: &[Entry]) -> Result<(), WriteError> {
-        for entry in entries {
-            if self.stage(entry, usize::MAX)? == StageResult::Full {
-                let body_bytes = (self.staged_round.body_len() + entry.encoded_len()) as u64;
-                return Err(self.too_large_error(body_bytes));
-            }
-        }
-        Ok(())
-    }
-
-    /// Appends an empty write round, as proof for recovery that the previous round was synced. Does nothing if the
-    /// previous round was empty too. Call this after 20 ms without writes. Returns whether a round was written.
-    ///
-    /// # Errors
-    /// [`WriteError::Fatal`].
-    pub fn write_idle_round(&mut self) -> Result<bool, WriteError> {
-        self.check_poison()?;
-        if self.last_round_empty || self.staged_round.entry_count() > 0 {
-            return Ok(false);
-        }
-        self.write_empty_round()
     }
 
     /// Reuses a released file as a spare, or deletes the file. Call this once no new reads of the file are expected.
@@ -448,72 +395,6 @@ impl Volume {
         self.poison_if_fatal(result)
     }
 
-    /// Adds an entry to the round that [`Volume::commit_round`] writes, unless the round would exceed `limit_bytes`.
-    pub(crate) fn stage(&mut self, entry: &Entry, limit_bytes: usize) -> Result<StageResult, WriteError> {
-        self.check_poison()?;
-        let len = entry.encoded_len();
-        if padded_round_len(len as u64) > max_round_len(self.config.file_bytes) {
-            return Err(self.too_large_error(len as u64));
-        }
-        let body_bytes = self.staged_round.body_len() + len;
-        let fits_in_file = padded_round_len(body_bytes as u64) <= max_round_len(self.config.file_bytes);
-        if self.staged_round.entry_count() > 0 && (body_bytes > limit_bytes || !fits_in_file) {
-            return Ok(StageResult::Full);
-        }
-        let shard = entry.shard();
-        let tail_seq = self
-            .staged_log_ends
-            .get(&shard)
-            .or_else(|| self.log_ends.get(&shard))
-            .map(|tail_seq| tail_seq.seq);
-        match entry {
-            Entry::Frame(frame) => {
-                let seq = frame.header.seq;
-                // A last seq of 0 means that the log is empty or fully truncated, so it may start at any seq.
-                if let Some(last) = tail_seq.filter(|last| *last > Seq::ZERO)
-                    && seq != last.next()
-                {
-                    return Err(WriteError::OutOfOrder { shard, last, found: seq });
-                }
-                let byte_offset = self.staged_round.push(entry);
-                let location = Some(FrameLocation { file_number: 0, byte_offset, len: len as u32 });
-                self.staged_log_ends.insert(shard, ShardLogEnd { seq: frame.header.last_seq(), location });
-                self.staged_frame_ranges.push(Some((byte_offset, len as u32)));
-            }
-            Entry::Truncation { from, .. } => {
-                if tail_seq.is_some_and(|last| *from <= last) {
-                    self.staged_log_ends.insert(shard, ShardLogEnd { seq: from.prev(), location: None });
-                }
-                self.staged_round.push(entry);
-                self.staged_frame_ranges.push(None);
-            }
-            Entry::Moved(frame) => {
-                let byte_offset = self.staged_round.push(entry);
-                let len = frame.encoded_len() as u32;
-                // Record where the shard's last frame now is, because the replay points saved for recovery refer to
-                // that frame's location.
-                if tail_seq == Some(frame.header.last_seq()) {
-                    let location = Some(FrameLocation { file_number: 0, byte_offset, len });
-                    self.staged_log_ends
-                        .insert(shard, ShardLogEnd { seq: frame.header.last_seq(), location });
-                }
-                self.staged_frame_ranges.push(Some((byte_offset, len)));
-            }
-            Entry::Promise(_) | Entry::Doubt { .. } | Entry::Applied { .. } => {
-                if let Entry::Promise(promise) = entry {
-                    self.staged_promises.push(*promise);
-                }
-                if let Entry::Doubt { shard, from } = entry {
-                    self.staged_in_doubt_seqs.push((*shard, *from));
-                    self.is_clean = false;
-                }
-                self.staged_round.push(entry);
-                self.staged_frame_ranges.push(None);
-            }
-        }
-        Ok(StageResult::Added)
-    }
-
     /// Returns whether the last write round is empty, which proves to recovery that the previous round was synced.
     pub(crate) fn last_round_is_empty(&self) -> bool {
         self.last_round_empty
@@ -522,154 +403,6 @@ impl Volume {
     /// Returns whether the current file has space for `bytes` more bytes.
     pub(crate) fn has_room_in_file(&self, bytes: u64) -> bool {
         self.write_position.as_ref().is_some_and(|position| position.byte_offset + bytes < position.file_len)
-    }
-
-    pub(crate) fn staged_bytes(&self) -> usize {
-        self.staged_round.body_len()
-    }
-
-    /// Writes and syncs the staged round, and appends each entry's location to `locations`. After
-    /// [`WriteError::NoSpace`] the round stays staged for a retry.
-    pub(crate) fn commit_round(
-        &mut self,
-        locations: &mut Vec<Option<FrameLocation>>,
-    ) -> Result<(), WriteError> {
-        self.check_poison()?;
-        if self.staged_round.entry_count() == 0 {
-            return Ok(());
-        }
-        let len = self.staged_round.padded_len();
-        // Leave one block of the file free for the empty write round that may follow this write.
-        if self
-            .write_position
-            .as_ref()
-            .is_none_or(|position| position.byte_offset + len + BLOCK_BYTES as u64 > position.file_len)
-        {
-            let result = self.roll_file();
-            self.poison_if_fatal(result)?;
-            self.file_pool.record_file_filled();
-        }
-        let (file_number, round_start_byte) = self.write_staged()?;
-        self.last_round_empty = false;
-        locations.extend(self.staged_frame_ranges.iter().map(|staged| {
-            staged.map(|(offset, len)| FrameLocation {
-                file_number,
-                byte_offset: round_start_byte + offset,
-                len,
-            })
-        }));
-        let resolve_location = |location: FrameLocation| FrameLocation {
-            file_number,
-            byte_offset: round_start_byte + location.byte_offset,
-            ..location
-        };
-        let staged_log_ends = self.staged_log_ends.drain();
-        self.log_ends.extend(staged_log_ends.map(|(shard, tail)| {
-            (shard, ShardLogEnd { location: tail.location.map(resolve_location), ..tail })
-        }));
-        for promise in self.staged_promises.drain(..) {
-            self.shards_with_hidden_promise.remove(&promise.shard);
-            self.promises.insert(promise.shard, promise);
-        }
-        for (shard, from) in self.staged_in_doubt_seqs.drain(..) {
-            match from {
-                Some(from) => self.doubt_start_seqs.insert(shard, from),
-                None => self.doubt_start_seqs.remove(&shard),
-            };
-        }
-        self.discard_round();
-        Ok(())
-    }
-
-    /// Discards the staged round.
-    pub(crate) fn discard_round(&mut self) {
-        self.staged_round.clear();
-        self.staged_frame_ranges.clear();
-        self.staged_log_ends.clear();
-        self.staged_promises.clear();
-        self.staged_in_doubt_seqs.clear();
-    }
-
-    fn too_large_error(&self, body_bytes: u64) -> WriteError {
-        WriteError::TooLarge {
-            bytes: padded_round_len(body_bytes),
-            max: max_round_len(self.config.file_bytes),
-        }
-    }
-
-    /// Appends an empty write round, or returns `false` if the current file has no space for one. Every non-empty round
-    /// leaves one block free for an empty round.
-    fn write_empty_round(&mut self) -> Result<bool, WriteError> {
-        let file_has_room = self
-            .write_position
-            .as_ref()
-            .is_some_and(|position| position.byte_offset + BLOCK_BYTES as u64 <= position.file_len);
-        if !file_has_room {
-            return Ok(false);
-        }
-        self.discard_round();
-        self.write_staged()?;
-        self.last_round_empty = true;
-        Ok(true)
-    }
-
-    /// Writes and syncs the round at the current position. Returns the file number and the round's offset.
-    fn write_staged(&mut self) -> Result<(u64, u64), WriteError> {
-        let Some(position) = &mut self.write_position else {
-            return Err(WriteError::Fatal(io::Error::other("no file to write to")));
-        };
-        let zeroing_result = if self.staged_round.needs_zeroed_space() {
-            position
-                .file
-                .zero_range(position.byte_offset, self.staged_round.padded_len())
-                .and_then(|()| position.file.sync_data())
-        } else {
-            Ok(())
-        };
-        let round_bytes = self.staged_round.seal(
-            &self.identity.secret,
-            position.file_generation,
-            self.next_round,
-            position.byte_offset,
-        );
-        // Check the alignment, because a misaligned write would silently fall back to the page cache.
-        debug_assert!(
-            position.byte_offset.is_multiple_of(BLOCK_BYTES as u64)
-                && round_bytes.as_ptr().align_offset(BLOCK_BYTES) == 0
-        );
-        let started_at = Instant::now();
-        let write_result =
-            zeroing_result.and_then(|()| position.file.write_at(round_bytes, position.byte_offset));
-        if let Err(error) = &write_result
-            && is_disk_full(error)
-        {
-            // A copy-on-write file system can run out of space on an overwrite. That is not fatal, because these
-            // blocks have no acknowledged data.
-            return Err(WriteError::NoSpace);
-        }
-        let write_time = started_at.elapsed();
-        let sync_result = write_result.and_then(|()| position.file.sync_data());
-        let total_time = started_at.elapsed();
-        self.file_pool.record_round(
-            round_bytes.len() as u64,
-            total_time,
-            position.file_len.saturating_sub(position.byte_offset),
-        );
-        let round_start_byte = position.byte_offset;
-        if sync_result.is_ok() {
-            position.byte_offset += round_bytes.len() as u64;
-            self.next_round += 1;
-            if let Some(open) = self.files.get(position.file_number) {
-                open.set_synced_len(position.byte_offset);
-            }
-        }
-        let file_number = position.file_number;
-        self.poison_if_fatal(sync_result.map_err(WriteError::Fatal))?;
-        if let Some(observer) = self.round_observer.as_ref().filter(|_| !self.staged_frame_ranges.is_empty())
-        {
-            observer(RoundTiming { total_time, sync_time: total_time - write_time });
-        }
-        Ok((file_number, round_start_byte))
     }
 
     fn check_poison(&self) -> Result<(), WriteError> {
@@ -682,6 +415,7 @@ impl Volume {
     fn poison_if_fatal<T>(&mut self, result: Result<T, WriteError>) -> Result<T, WriteError> {
         if let Err(WriteError::Fatal(error)) = &result {
             self.fatal_error.get_or_insert((error.kind(), error.to_string()));
+            self.rounds_in_flight.clear();
         }
         result
     }

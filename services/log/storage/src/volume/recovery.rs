@@ -1,10 +1,11 @@
 //! Recovers a volume: finds each shard's frames, the next write position and any damage. Recovery never writes.
 //!
-//! Round n+1 is written only after round n is synced. The header of round n+1, or of a later file, therefore proves
-//! that all rounds up to n were once intact. A bad round among those is corrupt: its readable entries are kept and the
-//! rest are reported as damage.
+//! Round n+1 is written only after round n is synced, unless it is marked as overlapping; round n+2 always is. Such a
+//! later header, or a later file, proves that all rounds up to n were once intact. A bad round among those is corrupt:
+//! its readable entries are kept and the rest are reported as damage.
 //!
-//! A bad round with nothing after it is a torn write. It was never acknowledged, and is discarded whole.
+//! A bad round without such proof is a torn write. It was never acknowledged, and is discarded whole, together with an
+//! overlapping round that follows it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -109,11 +110,16 @@ impl fmt::Display for Damage {
 pub(super) struct WritePosition {
     pub file_number: u64,
     pub file_generation: u64,
+    /// The descriptor of the newest round.
     pub file: Arc<dyn DiskFile>,
+    /// A second descriptor of the file, opened when rounds first overlap in it.
+    pub other_descriptor: Option<Arc<dyn DiskFile>>,
     pub byte_offset: u64,
     pub file_len: u64,
     /// Whether the rest of the file may hold old data from before the file was recycled.
     pub may_have_stale_data: bool,
+    /// The offset of an overlapping round whose predecessor was torn, until that round is erased.
+    pub orphaned_round_offset: Option<u64>,
 }
 
 pub(super) struct RecoveryOutcome {
@@ -189,7 +195,7 @@ impl<'a> Recovery<'a> {
         let cache = Arc::clone(recovery.files.cache());
         let unread_files = &file_numbers[recovery.recovered.files_skipped..];
         load_files(&cache, unread_files, MIN_READ_AHEAD_BYTES, |loaded| {
-            position = recovery.recover_file(loaded)?;
+            position = recovery.recover_file(loaded, file_numbers.last() == Some(&loaded.number))?;
             Ok(())
         })?;
         if let Some(position) = &mut position {
@@ -246,7 +252,11 @@ impl<'a> Recovery<'a> {
     }
 
     /// Replays one volume file. Returns the position at which writing resumes if this file is the last in the volume.
-    fn recover_file(&mut self, loaded: &LoadedFile) -> Result<Option<WritePosition>, VolumeError> {
+    fn recover_file(
+        &mut self,
+        loaded: &LoadedFile,
+        is_last: bool,
+    ) -> Result<Option<WritePosition>, VolumeError> {
         let (file_number, file_len, buf) = (loaded.number, loaded.file_len, &loaded.buf);
         let (name, file) = (file_name(file_number), Arc::clone(&loaded.file));
         (self.on_file)(file_number, buf.bytes());
@@ -266,14 +276,16 @@ impl<'a> Recovery<'a> {
         self.first_round_by_file.insert(file_number, header.first_round);
         self.confirm_rounds_before(header.first_round, file_number, 0);
         self.has_new_frames = false;
-        self.replay_rounds(file_number, header.generation, header.data_start_byte() as usize, buf.bytes())?;
+        // If the file is shorter than the length in its header, recovery still reads the file, but no further rounds
+        // are written to it.
+        let has_full_length = header.file_len_bytes == file_len;
+        let (start_byte, may_end_torn) = (header.data_start_byte() as usize, is_last && has_full_length);
+        let orphaned_round_offset =
+            self.replay_rounds(file_number, header.generation, start_byte, buf.bytes(), may_end_torn)?;
         let byte_offset = match &self.suspect_range {
             Some(pending) => pending.byte_offset,
             None => buf.len() as u64,
         };
-        // If the file is shorter than the length in its header, recovery still reads the file, but no further rounds
-        // are written to it.
-        let has_full_length = header.file_len_bytes == file_len;
         let (file_generation, file_len) = (header.generation, header.file_len_bytes);
         let mut remaining_bytes = buf.bytes().chunks(BLOCK_BYTES).skip(byte_offset as usize / BLOCK_BYTES);
         let has_leftover_data =
@@ -285,6 +297,8 @@ impl<'a> Recovery<'a> {
             byte_offset,
             file_len,
             may_have_stale_data: has_leftover_data,
+            other_descriptor: None,
+            orphaned_round_offset,
         }))
     }
 
@@ -296,7 +310,7 @@ impl<'a> Recovery<'a> {
             RoundHeader::decode(block, self.secret, number, i * BLOCK_BYTES as u64).is_ok()
         };
         if blocks.any(is_round_header) {
-            return self.replay_rounds(number, number, BLOCK_BYTES, bytes);
+            return self.replay_rounds(number, number, BLOCK_BYTES, bytes, false).map(drop);
         }
         let next_round = self.min_next_round();
         self.confirm_rounds_before(next_round, number, 0);
@@ -304,13 +318,16 @@ impl<'a> Recovery<'a> {
         Ok(())
     }
 
+    /// Replays a file's rounds. If `may_end_torn`, stops at a final overlapping round whose predecessor is torn, and
+    /// returns the offset of the final round.
     fn replay_rounds(
         &mut self,
         file: u64,
         generation: u64,
         mut byte_offset: usize,
         bytes: &[u8],
-    ) -> Result<(), VolumeError> {
+        may_end_torn: bool,
+    ) -> Result<Option<u64>, VolumeError> {
         let seed = CrcSeed::new(self.secret, generation);
         while byte_offset < bytes.len() {
             let header =
@@ -331,6 +348,9 @@ impl<'a> Recovery<'a> {
                         continue;
                     }
                 };
+            if may_end_torn && self.follows_torn_round(&header, bytes) {
+                return Ok(Some(header.byte_offset));
+            }
             self.confirm_rounds_before(header.round_number, file, byte_offset as u64);
             let body_offset = byte_offset + ROUND_HEADER_BYTES;
             let body_end = body_offset.saturating_add(header.body_len as usize).min(bytes.len());
@@ -356,7 +376,25 @@ impl<'a> Recovery<'a> {
             }
             byte_offset += header.padded_len() as usize;
         }
-        Ok(())
+        Ok(None)
+    }
+
+    /// Returns whether only the round before `header` is bad, and nothing in the file proves that it was synced.
+    fn follows_torn_round(&self, header: &RoundHeader, bytes: &[u8]) -> bool {
+        let is_later_round = |byte_offset: usize| match RoundHeader::decode(
+            &bytes[byte_offset..],
+            self.secret,
+            header.generation,
+            byte_offset as u64,
+        ) {
+            Ok(later) => later.round_number > header.round_number,
+            Err(error) => error != RoundError::NotARound,
+        };
+        let end_byte = (header.byte_offset + header.padded_len()) as usize;
+        header.overlaps_previous
+            && self.suspect_range.is_some()
+            && self.expected_round_number + 1 == header.round_number
+            && !(end_byte..bytes.len()).step_by(BLOCK_BYTES).any(is_later_round)
     }
 
     /// Returns the lowest round number that the next write round read from disk may have.
@@ -514,11 +552,15 @@ impl<'a> Recovery<'a> {
     fn finish(mut self, next_write_position: Option<WritePosition>) -> RecoveryOutcome {
         if let Some(next_write_position) = &next_write_position {
             // No later write follows these corrupt bytes, so they are a torn write. Readers must not see them.
-            if let Some(SuspectRange { bad_round: Some((header, _)), .. }) = &self.suspect_range {
-                let (file, byte_offset) = (next_write_position.file_number, next_write_position.byte_offset);
-                self.recovered.torn_tail =
-                    Some(TornTail { file, byte_offset, intended_bytes: header.padded_len() });
-            }
+            let (file, byte_offset) = (next_write_position.file_number, next_write_position.byte_offset);
+            let torn_len = match &self.suspect_range {
+                Some(SuspectRange { bad_round: Some((header, _)), .. }) => Some(header.padded_len()),
+                _ => {
+                    next_write_position.orphaned_round_offset.map(|orphan| orphan.saturating_sub(byte_offset))
+                }
+            };
+            self.recovered.torn_tail =
+                torn_len.map(|intended_bytes| TornTail { file, byte_offset, intended_bytes });
             if let Some(volume_file) = self.files.get(next_write_position.file_number) {
                 volume_file.set_synced_len(next_write_position.byte_offset);
             }

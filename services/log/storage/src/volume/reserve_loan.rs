@@ -3,16 +3,12 @@
 //! Until space is available again, the borrowed file accepts only entries that free space. Ordinary writes keep
 //! waiting; otherwise they would exhaust the reserve.
 
-use std::collections::HashMap;
 use std::io;
 
-use meridian_types::{Seq, ShardId};
-
 use super::reserve::SpaceReserve;
-use super::{MAX_RECORDS_PER_ROUND, ShardLogEnd, StageResult, Volume, padded_round_len};
+use super::{Volume, entries_that_fit, padded_round_len};
 use crate::location::FrameLocation;
-use crate::record::{Entry, FIXED_RECORD_BYTES, Promise};
-use crate::round::RoundBuilder;
+use crate::record::{Entry, FIXED_RECORD_BYTES};
 use crate::volume::WriteError;
 
 /// 1/16 of a file borrowed from the disk reserve is kept free, so that the node can write its empty rounds at the next
@@ -42,15 +38,6 @@ impl ReserveLoan {
     }
 }
 
-/// A staged write that is set aside while it waits for disk space.
-pub(super) struct SuspendedRound {
-    round: RoundBuilder,
-    frame_ranges: Vec<Option<(u64, u32)>>,
-    log_ends: HashMap<ShardId, ShardLogEnd>,
-    promises: Vec<Promise>,
-    in_doubt_from_seqs: Vec<(ShardId, Option<Seq>)>,
-}
-
 impl Volume {
     /// Writes `entries` ahead of any write that is waiting for disk space. Uses the current file or, if `may_borrow`, a
     /// file borrowed from the disk reserve.
@@ -62,42 +49,30 @@ impl Volume {
         entries: &[Entry],
         may_borrow: bool,
     ) -> Result<Vec<Option<FrameLocation>>, WriteError> {
-        let suspended_round = self.suspend_round();
-        let write_result = self.write_in_rounds(entries, may_borrow);
-        self.resume_round(suspended_round);
-        write_result
-    }
-
-    fn write_in_rounds(
-        &mut self,
-        entries: &[Entry],
-        may_borrow: bool,
-    ) -> Result<Vec<Option<FrameLocation>>, WriteError> {
-        let (mut locations, limit_bytes) = (Vec::with_capacity(entries.len()), self.config.max_round_bytes);
-        for entry in entries {
-            if self.stage(entry, limit_bytes)? == StageResult::Full {
-                self.commit_priority_round(&mut locations, may_borrow)?;
-                self.stage(entry, limit_bytes)?;
-            }
+        let mut locations = Vec::with_capacity(entries.len());
+        while locations.len() < entries.len() {
+            let unwritten = &entries[locations.len()..];
+            let (count, body_bytes) = entries_that_fit(unwritten, self.config.max_round_bytes);
+            locations.extend(self.write_priority_round(&unwritten[..count], body_bytes, may_borrow)?);
         }
-        self.commit_priority_round(&mut locations, may_borrow)?;
         Ok(locations)
     }
 
-    fn commit_priority_round(
+    fn write_priority_round(
         &mut self,
-        locations: &mut Vec<Option<FrameLocation>>,
+        entries: &[Entry],
+        body_bytes: usize,
         may_borrow: bool,
-    ) -> Result<(), WriteError> {
+    ) -> Result<Vec<Option<FrameLocation>>, WriteError> {
         // If the current file was borrowed from the disk reserve, leave room in it for the metadata records. Those
         // records must be rewritten before compacted files can be released.
         let record_count = self.promises.len() + self.doubt_start_seqs.len() + 2 * self.log_ends.len();
         let metadata_headroom_bytes = padded_round_len((record_count * FIXED_RECORD_BYTES) as u64)
             + self.config.file_bytes / STARTUP_SPACE_FRACTION_DIVISOR;
         let is_borrowed_file_full = self.is_file_still_borrowed()?
-            && !self.has_room_in_file(self.staged_round.padded_len() + metadata_headroom_bytes);
+            && !self.has_room_in_file(padded_round_len(body_bytes as u64) + metadata_headroom_bytes);
         let commit_result =
-            if is_borrowed_file_full { Err(WriteError::NoSpace) } else { self.commit_round(locations) };
+            if is_borrowed_file_full { Err(WriteError::NoSpace) } else { self.write_round(entries) };
         match commit_result {
             Err(WriteError::NoSpace) if may_borrow && self.reserve_loan != ReserveLoan::ThisProcess => {
                 let next_file_bytes = self.config.file_bytes;
@@ -107,7 +82,7 @@ impl Volume {
                     .and_then(|spare_name| self.roll_to(spare_name));
                 self.poison_if_fatal(result)?;
                 self.reserve_loan = ReserveLoan::ThisProcess;
-                self.commit_round(locations)
+                self.write_round(entries)
             }
             commit_result => commit_result,
         }
@@ -128,25 +103,5 @@ impl Volume {
             self.reserve_loan = ReserveLoan::NotBorrowed;
         }
         Ok(self.reserve_loan != ReserveLoan::NotBorrowed)
-    }
-
-    pub(super) fn suspend_round(&mut self) -> SuspendedRound {
-        let round_capacity_bytes =
-            self.config.max_round_bytes.min(MAX_RECORDS_PER_ROUND * FIXED_RECORD_BYTES);
-        SuspendedRound {
-            round: std::mem::replace(&mut self.staged_round, RoundBuilder::new(round_capacity_bytes)),
-            frame_ranges: std::mem::take(&mut self.staged_frame_ranges),
-            log_ends: std::mem::take(&mut self.staged_log_ends),
-            promises: std::mem::take(&mut self.staged_promises),
-            in_doubt_from_seqs: std::mem::take(&mut self.staged_in_doubt_seqs),
-        }
-    }
-
-    pub(super) fn resume_round(&mut self, suspended_round: SuspendedRound) {
-        self.discard_round();
-        let SuspendedRound { round, frame_ranges, log_ends, promises, in_doubt_from_seqs } = suspended_round;
-        (self.staged_round, self.staged_frame_ranges) = (round, frame_ranges);
-        (self.staged_log_ends, self.staged_promises, self.staged_in_doubt_seqs) =
-            (log_ends, promises, in_doubt_from_seqs);
     }
 }

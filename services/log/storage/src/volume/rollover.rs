@@ -29,6 +29,11 @@ impl Volume {
     }
 
     pub(super) fn roll_to(&mut self, spare_name: String) -> Result<(), WriteError> {
+        assert!(!self.has_round_in_flight(), "a round is in flight");
+        if let Err(error) = self.erase_orphaned_round() {
+            self.file_pool.put_back(spare_name);
+            return Err(error);
+        }
         self.zero_unused_space()?;
         let header = FileHeader {
             file_number: self.next_file_number,
@@ -74,6 +79,8 @@ impl Volume {
             byte_offset,
             file_len,
             may_have_stale_data,
+            other_descriptor: None,
+            orphaned_round_offset: None,
         });
         Ok(())
     }
@@ -130,11 +137,7 @@ impl Volume {
         if released_files.is_empty() && !files.is_empty() {
             return Ok(released_files);
         }
-        // Set aside any staged write that is waiting for disk space, and restore it afterwards.
-        let suspended_round = self.suspend_round();
-        let result = self.write_file_release(released, applied);
-        self.resume_round(suspended_round);
-        result?;
+        self.write_file_release(released, applied)?;
         if !released_files.is_empty() {
             self.file_pool.update_recycle_limit();
         }

@@ -1,14 +1,17 @@
 //! Batches the submissions of all shards into rounds of one write and fsync each (group commit).
 //!
-//! There is no linger timer: whatever arrives during one round's write and sync forms the next round. A submission
-//! completes only after its last entry is synced, and the writer never continues after a failure.
+//! Whatever arrives during one round's write and sync forms the next round. A round waits only if the disk limits the
+//! rate of operations ([`pacer`]). Submissions complete in order, each only after its last entry is synced, and the
+//! writer never continues after a failure.
 //!
-//! A dedicated thread writes the rounds. On a fast disk the thread hand-off costs more than a small round, so
-//! submitters may write small rounds themselves ([`WriterHandle::set_inline_writer`]). A lock serialises the rounds in
-//! either case.
+//! A dedicated thread writes the rounds, and a second one can overlap a large round with the round in flight
+//! ([`WriterHandle::enable_overlapping_rounds`]). On a fast disk the thread hand-off costs more than a small round, so
+//! submitters may write small rounds themselves ([`WriterHandle::set_inline_writer`]).
 
 mod inline;
+mod pacer;
 mod round_writer;
+mod threads;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -19,16 +22,20 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use meridian_types::{Seq, ShardId};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex, RwLock};
 
 use crate::location::FrameLocation;
 use crate::record::Entry;
 use crate::volume::{FilePool, PendingReplayPoints, Volume, VolumeReader, WriteError};
-use inline::InlineWriter;
+use inline::{InlineWriter, MAX_INLINE_BYTES};
+use pacer::Pacer;
 use round_writer::RoundWriter;
 
 /// How long the writer waits after a volume file last became full before it erases the old data in recycled files.
 const STALE_DATA_ERASE_DELAY: Duration = Duration::from_secs(5);
+
+/// Size from which a round may overlap the round in flight. Smaller entries wait, so that they share a sync.
+const MIN_OVERLAP_BYTES: u64 = 128 * 1024;
 
 /// Timing settings of the writer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,12 +103,17 @@ impl std::fmt::Debug for WriterHandle {
 }
 
 struct Shared {
-    /// The writer of rounds, locked for the duration of each write. Lock this mutex before `queue`. `None` once the
-    /// writer has stopped and closed the volume.
+    /// Shared by the threads that have a round in flight, so exclusive access means that no round is. Lock this first.
+    round_gate: RwLock<()>,
+    /// The writer of rounds, unlocked during a round's I/O. Lock this mutex before `queue`. `None` once the writer has
+    /// stopped and closed the volume.
     round_writer: Mutex<Option<RoundWriter>>,
     queue: Mutex<SubmissionQueue>,
     /// Wakes the writer thread.
     writer_wakeup: Condvar,
+    /// Wakes the overlap thread.
+    overlap_wakeup: Condvar,
+    may_overlap: AtomicBool,
     queued_bytes: AtomicU64,
     synced_rounds: AtomicU64,
     is_out_of_space: AtomicBool,
@@ -115,6 +127,7 @@ struct SubmissionQueue {
     /// Total encoded size of `submissions`.
     total_bytes: u64,
     inline_writer: InlineWriter,
+    pacer: Pacer,
     /// Time of the last write, from which the idle delay is measured.
     last_write_at: Option<Instant>,
     /// Whether the writer thread is idle and sleeps, with no timeout, until it is woken.
@@ -130,10 +143,16 @@ impl SubmissionQueue {
         self.total_bytes = 0;
         std::mem::take(&mut self.submissions)
     }
+
+    /// Returns the time at which the queue may be written, if that is in the future.
+    fn paced_until(&self) -> Option<Instant> {
+        let may_wait = self.total_bytes <= MAX_INLINE_BYTES && !self.is_stop_requested;
+        self.pacer.next_round_at().filter(|due_at| may_wait && Instant::now() < *due_at)
+    }
 }
 
 impl VolumeWriter {
-    /// Starts the writer, file pool and reserve threads. `on_fatal` is called once if the disk fails, and should end
+    /// Starts the writer, overlap, pool and reserve threads. `on_fatal` is called once if the disk fails, and should end
     /// the process. The returned thread closes the volume and exits after [`WriterHandle::shutdown`] or a failure.
     ///
     /// # Errors
@@ -146,9 +165,12 @@ impl VolumeWriter {
         let shared = Arc::new(Shared {
             pool: volume.file_pool(),
             replay_points: volume.replay_points(),
+            round_gate: RwLock::new(()),
             round_writer: Mutex::new(Some(RoundWriter::new(volume))),
             queue: Mutex::default(),
             writer_wakeup: Condvar::new(),
+            overlap_wakeup: Condvar::new(),
+            may_overlap: AtomicBool::new(false),
             queued_bytes: AtomicU64::new(0),
             synced_rounds: AtomicU64::new(0),
             is_out_of_space: AtomicBool::new(false),
@@ -167,16 +189,22 @@ impl VolumeWriter {
                 .name("volume-reserve".into())
                 .spawn(move || shared.pool.space_reserve().run_maintenance_loop())?
         };
+        let overlap_thread = {
+            let shared = Arc::clone(&shared);
+            thread::Builder::new()
+                .name("volume-overlap".into())
+                .spawn(move || threads::run_overlap_writer(&shared))?
+        };
         let writer_thread_main = move || {
-            let result = run_writer(&shared, config);
+            let result = threads::run_writer(&shared, config);
             shared.close();
             shared.pool.space_reserve().stop();
             if let Err(error) = result {
                 on_fatal(error);
             }
-            // Ignore the join results. If the pool thread or the reserve thread panicked, the panic has already been
-            // reported, and the thread has left at most a partial file.
-            let _ = (pool_thread.join(), reserve_thread.join());
+            // Ignore the join results. If one of these threads panicked, the panic has already been reported, and the
+            // thread has left at most a partial file or a torn round.
+            let _ = (overlap_thread.join(), pool_thread.join(), reserve_thread.join());
         };
         let thread = thread::Builder::new().name("volume-writer".into()).spawn(writer_thread_main)?;
         Ok((handle, thread))
@@ -200,12 +228,21 @@ impl WriterHandle {
         queue.submissions.push_back(submission);
         queue.total_bytes += submission_bytes;
         let round_bytes = queue.total_bytes;
-        let inline_notifier = queue.inline_writer.notifier_for_round(round_bytes);
+        let is_paced = queue.paced_until().is_some();
+        if is_paced && queue.submissions.len() > 1 {
+            return; // the first submission has already woken a writer
+        }
+        let inline_notifier = queue.inline_writer.notifier_for_round(round_bytes).filter(|_| !is_paced);
         drop(queue);
         match inline_notifier {
             Some(notify) => notify(),
-            None => _ = self.shared.writer_wakeup.notify_one(),
+            None => self.shared.wake_one_thread(round_bytes >= MIN_OVERLAP_BYTES),
         }
+    }
+
+    /// Lets a large round start while the previous round is in flight. Release 0.2.0 cannot read such rounds.
+    pub fn enable_overlapping_rounds(&self) {
+        self.shared.may_overlap.store(true, Ordering::Relaxed);
     }
 
     /// Lets submitting threads perform small writes themselves while the disk is fast.
@@ -222,13 +259,7 @@ impl WriterHandle {
     /// The work is left to the writer thread if that thread is busy, the queue is large, or the round cannot be written
     /// quickly.
     pub fn write_inline(&self) -> bool {
-        let should_wake_thread = match self.shared.round_writer.try_lock() {
-            Some(mut round_writer) => match round_writer.as_mut() {
-                Some(writer_state) => writer_state.write_inline(&self.shared),
-                None => return false,
-            },
-            None => true,
-        };
+        let Some(should_wake_thread) = threads::write_inline(&self.shared) else { return false };
         if should_wake_thread {
             // The writer thread checks the queue and starts waiting under this lock, so the wake-up cannot be lost.
             let _queue = self.shared.queue.lock();
@@ -274,8 +305,7 @@ impl WriterHandle {
         files: &[(u64, u64)],
         applied: &[(ShardId, Seq)],
     ) -> io::Result<Option<Vec<u64>>> {
-        let mut round_writer = self.shared.round_writer.lock();
-        match round_writer.as_mut().map(|writer_state| writer_state.release_files(files, applied)) {
+        match self.shared.between_rounds(|volume| volume.release_files(files, applied)) {
             None | Some(Err(WriteError::NoSpace)) => Ok(None),
             Some(Ok(released)) => Ok(Some(released)),
             Some(Err(error)) => Err(into_io_error(error)),
@@ -293,11 +323,7 @@ impl WriterHandle {
         entries: &[Entry],
         may_borrow: bool,
     ) -> io::Result<Option<Vec<Option<FrameLocation>>>> {
-        let mut round_writer = self.shared.round_writer.lock();
-        match round_writer
-            .as_mut()
-            .map(|writer_state| writer_state.write_priority_entries(entries, may_borrow))
-        {
+        match self.shared.between_rounds(|volume| volume.write_priority_entries(entries, may_borrow)) {
             None | Some(Err(WriteError::NoSpace)) => Ok(None),
             Some(Ok(locations)) => Ok(Some(locations)),
             Some(Err(error)) => Err(into_io_error(error)),
@@ -306,12 +332,12 @@ impl WriterHandle {
 
     /// See [`Volume::files_blocking_release`].
     pub fn files_blocking_release(&self) -> Option<RangeInclusive<u64>> {
-        self.shared.round_writer.lock().as_ref().and_then(RoundWriter::files_blocking_release)
+        self.shared.round_writer.lock().as_ref().and_then(|state| state.volume.files_blocking_release())
     }
 
     /// Returns the last synced seq of each shard's log. Empty once the writer has stopped.
     pub fn log_ends(&self) -> BTreeMap<ShardId, Seq> {
-        self.shared.round_writer.lock().as_ref().map(RoundWriter::log_ends).unwrap_or_default()
+        self.shared.round_writer.lock().as_ref().map(|state| state.volume.log_ends()).unwrap_or_default()
     }
 
     /// The length of a volume file.
@@ -334,8 +360,10 @@ impl WriterHandle {
     pub fn erase_recycled_data(&self) -> io::Result<()> {
         // Empty the pool first, so that the writer cannot move on to another recycled file after the current one.
         self.shared.pool.remove_recycled_files().map_err(into_io_error)?;
-        let mut round_writer = self.shared.round_writer.lock();
-        round_writer.as_mut().map_or(Ok(()), RoundWriter::erase_recycled_data).map_err(into_io_error)
+        self.shared
+            .between_rounds(Volume::erase_current_recycled_data)
+            .unwrap_or(Ok(()))
+            .map_err(into_io_error)
     }
 
     /// Returns the bytes written to the volume since startup.
@@ -380,6 +408,7 @@ impl Shared {
         let writer_state = self.round_writer.lock().take();
         let mut queue = self.queue.lock();
         queue.stopped = true;
+        self.overlap_wakeup.notify_one();
         let dropped_submissions = queue.take();
         let inline_notifier = queue.inline_writer.disable();
         drop(queue);
@@ -391,70 +420,17 @@ impl Shared {
         }
     }
 
-    /// Waits for submissions. If the last round was not empty, returns at most `idle_delay` after that write, so that
-    /// the writer can confirm its sync with an empty round.
-    fn wait_for_work(
-        &self,
-        mut queue: MutexGuard<'_, SubmissionQueue>,
-        last_round_is_empty: bool,
-        idle_delay: Duration,
-    ) {
-        if last_round_is_empty {
-            queue.is_parked = true;
-            self.writer_wakeup.wait(&mut queue);
-            queue.is_parked = false;
-        } else {
-            let last_write_at = queue.last_write_at.unwrap_or_else(Instant::now);
-            self.writer_wakeup.wait_until(&mut queue, last_write_at + idle_delay);
-        }
+    /// Runs `operation` once no round is in flight. Returns `None` if the writer has stopped.
+    fn between_rounds<T>(&self, operation: impl FnOnce(&mut Volume) -> T) -> Option<T> {
+        let _gate = self.round_gate.write();
+        self.round_writer.lock().as_mut().map(|writer_state| operation(&mut writer_state.volume))
     }
-}
 
-fn run_writer(shared: &Shared, config: WriterConfig) -> io::Result<()> {
-    loop {
-        let mut round_writer = shared.round_writer.lock();
-        let Some(writer_state) = round_writer.as_mut() else { return Ok(()) };
-        let mut queue = shared.queue.lock();
-        if queue.stopped {
-            return Ok(());
+    /// Wakes the writer thread. If that thread is busy and a large round is waiting, wakes the overlap thread instead.
+    fn wake_one_thread(&self, is_large_round: bool) {
+        if !self.writer_wakeup.notify_one() && is_large_round && self.may_overlap.load(Ordering::Relaxed) {
+            self.overlap_wakeup.notify_one();
         }
-        let nothing_to_do = queue.submissions.is_empty() && writer_state.is_drained();
-        if !nothing_to_do {
-            writer_state.enqueue_all(queue.take());
-            drop(queue);
-            match writer_state.write_next_round(shared) {
-                Ok(()) => {}
-                Err(WriteError::NoSpace) => {
-                    // Release the lock so that compaction can write and free space.
-                    drop(round_writer);
-                    if shared.is_stopping() {
-                        return Ok(());
-                    }
-                    thread::sleep(config.disk_full_retry_interval);
-                    continue;
-                }
-                Err(error) => return Err(into_io_error(error)),
-            }
-            shared.queue.lock().last_write_at = Some(Instant::now());
-            continue;
-        }
-        let last_round_is_empty = writer_state.last_round_is_empty();
-        let is_stopping = queue.is_stop_requested;
-        if is_stopping
-            || !last_round_is_empty
-                && queue.last_write_at.is_none_or(|at| at.elapsed() >= config.empty_round_delay)
-        {
-            // Do not hold the queue lock during disk I/O.
-            drop(queue);
-            writer_state.write_idle_round()?;
-            if is_stopping {
-                return Ok(());
-            }
-            shared.queue.lock().last_write_at = Some(Instant::now());
-            continue;
-        }
-        drop(round_writer);
-        shared.wait_for_work(queue, last_round_is_empty, config.empty_round_delay);
     }
 }
 
@@ -477,7 +453,7 @@ fn run_pool_filler(shared: &Shared, config: WriterConfig, on_fatal: &(dyn Fn(io:
         let mut result = Ok(());
         if last_fill_at.elapsed() >= STALE_DATA_ERASE_DELAY {
             last_fill_at = Instant::now();
-            result = shared.round_writer.lock().as_mut().map_or(Ok(()), RoundWriter::erase_recycled_data);
+            result = shared.between_rounds(Volume::erase_current_recycled_data).unwrap_or(Ok(()));
             // Delete the files outside the writer's lock, so that writes are not delayed.
             result = result.and_then(|()| shared.pool.remove_recycled_files());
         }

@@ -1,24 +1,24 @@
-//! Writes pending submissions as rounds, on the writer thread or inline.
+//! Turns pending submissions into rounds, and completes the submissions once their rounds are synced.
 
-use std::collections::{BTreeMap, VecDeque};
-use std::io;
-use std::ops::RangeInclusive;
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
 use meridian_types::{Seq, ShardId};
 
-use super::inline::MAX_INLINE_BYTES;
-use super::{FlushedSubmission, Shared, Submission, into_io_error};
+use super::{FlushedSubmission, MIN_OVERLAP_BYTES, Shared, Submission};
 use crate::location::FrameLocation;
 use crate::record::Entry;
-use crate::volume::{StageResult, Volume, WriteError};
+use crate::volume::{RoundWrite, Volume, WriteError, entries_that_fit};
+
+/// A round takes at most half of the unacknowledged bytes, but may always take this many. If a round took them all,
+/// clients with a limited window would wait for the disk, and the disk would then wait for the clients.
+const UNSPLIT_ROUND_BYTES: usize = 1024 * 1024;
 
 /// A submission that is not yet completely written.
 struct PendingSubmission {
     submission: Submission,
     encoded_bytes: u64,
-    /// Index of the first entry that is neither staged nor skipped.
+    /// Index of the first entry that is neither in a round nor skipped.
     next_entry: usize,
     /// Number of this submission's entries whose locations in the volume are already known.
     written_entry_count: usize,
@@ -28,71 +28,29 @@ struct PendingSubmission {
     locations: Vec<Option<FrameLocation>>,
 }
 
+/// A round that is ready to be written.
+pub(super) struct NextRound {
+    pub write: RoundWrite,
+    pub body_bytes: usize,
+    pub frame_count: u64,
+    /// Whether pending entries did not fit in the round.
+    pub leaves_backlog: bool,
+}
+
 /// Owns the volume and the submissions being written to it.
 pub(super) struct RoundWriter {
-    volume: Volume,
+    pub volume: Volume,
     pending_submissions: VecDeque<PendingSubmission>,
-    round_locations: Vec<Option<FrameLocation>>,
-    max_round_bytes: usize,
 }
 
 impl RoundWriter {
     pub fn new(volume: Volume) -> Self {
-        let max_round_bytes = volume.config().max_round_bytes;
-        Self { volume, pending_submissions: VecDeque::new(), round_locations: Vec::new(), max_round_bytes }
+        Self { volume, pending_submissions: VecDeque::new() }
     }
 
     /// Returns whether all accepted submissions are complete.
     pub fn is_drained(&self) -> bool {
         self.pending_submissions.is_empty()
-    }
-
-    /// Returns whether the last write round had no entries. Such a round is written as proof that the previous round
-    /// was synced.
-    pub fn last_round_is_empty(&self) -> bool {
-        self.volume.last_round_is_empty()
-    }
-
-    /// Appends a round without entries, which proves to recovery that the previous round was synced. If the disk is
-    /// full, the empty round is skipped, because any later round proves that too.
-    pub fn write_idle_round(&mut self) -> io::Result<()> {
-        match self.volume.write_idle_round() {
-            Ok(_) | Err(WriteError::NoSpace) => Ok(()),
-            Err(error) => Err(into_io_error(error)),
-        }
-    }
-
-    /// See [`Volume::release`].
-    pub fn release_files(
-        &mut self,
-        files: &[(u64, u64)],
-        applied: &[(ShardId, Seq)],
-    ) -> Result<Vec<u64>, WriteError> {
-        self.volume.release_files(files, applied)
-    }
-
-    /// See [`Volume::erase_current_recycled_data`].
-    pub fn erase_recycled_data(&mut self) -> Result<(), WriteError> {
-        self.volume.erase_current_recycled_data()
-    }
-
-    /// See [`Volume::write_priority_entries`].
-    pub fn write_priority_entries(
-        &mut self,
-        entries: &[Entry],
-        may_borrow: bool,
-    ) -> Result<Vec<Option<FrameLocation>>, WriteError> {
-        self.volume.write_priority_entries(entries, may_borrow)
-    }
-
-    /// See [`Volume::files_blocking_release`].
-    pub fn files_blocking_release(&self) -> Option<RangeInclusive<u64>> {
-        self.volume.files_blocking_release()
-    }
-
-    /// See [`Volume::log_ends`].
-    pub fn log_ends(&self) -> BTreeMap<ShardId, Seq> {
-        self.volume.log_ends()
     }
 
     pub fn enqueue_all(&mut self, submissions: VecDeque<Submission>) {
@@ -123,100 +81,115 @@ impl RoundWriter {
         self.pending_submissions.push_back(pending_submission);
     }
 
-    /// Writes the queued submissions on the calling thread, if they are small and can be written quickly. Returns
-    /// whether the writer thread must be woken.
-    pub fn write_inline(&mut self, shared: &Shared) -> bool {
-        if !self.is_drained() {
-            return true;
+    /// Assembles the next round. Returns `None` if there is nothing to write, or if the entries must wait for the round
+    /// in flight. With `only_if_large`, also returns `None` instead of a small round.
+    pub fn begin_round(
+        &mut self,
+        shared: &Shared,
+        only_if_large: bool,
+    ) -> Result<Option<NextRound>, WriteError> {
+        let half_of_backlog = (shared.queued_bytes.load(Ordering::Relaxed) / 2) as usize;
+        let limit_bytes = half_of_backlog.max(UNSPLIT_ROUND_BYTES).min(self.volume.config().max_round_bytes);
+        let entries = || self.pending_submissions.iter().flat_map(PendingSubmission::unwritten_entries);
+        let (count, body_bytes) = entries_that_fit(entries(), limit_bytes);
+        let leaves_backlog = entries().nth(count).is_some();
+        let is_large = leaves_backlog || body_bytes as u64 >= MIN_OVERLAP_BYTES;
+        let can_begin = if self.volume.has_round_in_flight() {
+            is_large && shared.may_overlap.load(Ordering::Relaxed) && self.volume.can_overlap(body_bytes)
+        } else {
+            is_large || !only_if_large
+        };
+        if !can_begin {
+            return Ok(None);
         }
-        let mut queue = shared.queue.lock();
-        if queue.stopped {
-            // Another thread saw the disk fail, so no queued submission may be written or reported as durable.
-            return true;
+        let frame_count =
+            entries().take(count).filter(|entry| matches!(entry, Entry::Frame(_))).count() as u64;
+        let result = match self.volume.reject_if_file_borrowed() {
+            Ok(()) if count > 0 => self.volume.begin_round(entries().take(count)).map(Some),
+            result => result.map(|()| None),
+        };
+        if matches!(result, Err(WriteError::NoSpace)) {
+            shared.is_out_of_space.store(true, Ordering::Release);
         }
-        if queue.submissions.is_empty() {
-            return false;
+        let write = result?;
+        self.advance_past(count);
+        if write.is_none() {
+            self.complete_submissions(Vec::new(), shared);
         }
-        // Rolling to a new file takes several syncs, which is too slow to do inline.
-        if queue.total_bytes > MAX_INLINE_BYTES || !self.volume.has_room_in_file(2 * MAX_INLINE_BYTES) {
-            return true;
-        }
-        let submissions = queue.take();
-        drop(queue);
-        self.enqueue_all(submissions);
-        let started_at = Instant::now();
-        let result = self.write_next_round(shared);
-        let ended_at = Instant::now();
-        let mut queue = shared.queue.lock();
-        queue.inline_writer.record_round(ended_at - started_at, ended_at);
-        queue.last_write_at = Some(ended_at);
-        // Wake the writer thread if it must retry, report a failure, write more, or start its idle timer.
-        result.is_err() || !self.is_drained() || !queue.submissions.is_empty() || queue.is_parked
+        Ok(write.map(|write| NextRound { write, body_bytes, frame_count, leaves_backlog }))
     }
 
-    /// Writes one round and completes the finished submissions. Call it again after [`WriteError::NoSpace`].
-    pub fn write_next_round(&mut self, shared: &Shared) -> Result<(), WriteError> {
-        if self.volume.staged_bytes() == 0 {
-            self.stage_entries()?;
-        }
-        let is_empty_round = self.volume.staged_bytes() == 0;
-        self.round_locations.clear();
-        let commit_result = self
-            .volume
-            .reject_if_file_borrowed()
-            .and_then(|()| self.volume.commit_round(&mut self.round_locations));
-        shared.is_out_of_space.store(matches!(commit_result, Err(WriteError::NoSpace)), Ordering::Release);
-        commit_result?;
-        if !is_empty_round {
-            shared.synced_rounds.fetch_add(1, Ordering::Relaxed);
-        }
-        self.complete_submissions(shared);
-        Ok(())
-    }
-
-    fn stage_entries(&mut self) -> Result<(), WriteError> {
+    /// Marks the next `count` entries, and the skipped entries around them, as being in a round.
+    fn advance_past(&mut self, mut count: usize) {
         for pending in &mut self.pending_submissions {
-            while let Some(entry) = pending.submission.entries.get(pending.next_entry) {
-                if !pending.is_skipped(pending.next_entry)
-                    && self.volume.stage(entry, self.max_round_bytes)? == StageResult::Full
-                {
-                    return Ok(());
+            while pending.next_entry < pending.submission.entries.len() {
+                if !pending.is_skipped(pending.next_entry) {
+                    if count == 0 {
+                        return;
+                    }
+                    count -= 1;
                 }
                 pending.next_entry += 1;
             }
         }
-        Ok(())
     }
 
-    /// Gives each pending submission the disk locations of its newly written entries, and runs the callbacks of
-    /// finished submissions.
-    fn complete_submissions(&mut self, shared: &Shared) {
-        let mut round_locations = self.round_locations.drain(..);
-        for pending in &mut self.pending_submissions {
-            for index in pending.written_entry_count..pending.next_entry {
-                if !pending.is_skipped(index) {
-                    pending.locations[index] = round_locations.next().flatten();
+    /// Records the result of a round, and completes the submissions that are now durable. After
+    /// [`WriteError::NoSpace`], later rounds write the unsynced entries again.
+    pub fn end_round(&mut self, write: RoundWrite, shared: &Shared) -> Result<(), WriteError> {
+        self.volume.end_round(write)?;
+        loop {
+            match self.volume.take_synced_round() {
+                Ok(None) => return Ok(()),
+                Ok(Some(locations)) => {
+                    shared.synced_rounds.fetch_add(1, Ordering::Relaxed);
+                    self.complete_submissions(locations, shared);
+                }
+                Err(error) => {
+                    shared.is_out_of_space.store(matches!(error, WriteError::NoSpace), Ordering::Release);
+                    for pending in &mut self.pending_submissions {
+                        pending.next_entry = pending.written_entry_count;
+                    }
+                    return Err(error);
                 }
             }
-            pending.written_entry_count = pending.next_entry;
-            if pending.next_entry < pending.submission.entries.len() {
-                break;
-            }
         }
-        drop(round_locations);
-        while let Some(completed_submission) = self
-            .pending_submissions
-            .pop_front_if(|pending| pending.next_entry == pending.submission.entries.len())
+    }
+
+    /// Gives the pending submissions the locations of a synced round's entries, and runs the callbacks of finished
+    /// submissions.
+    fn complete_submissions(&mut self, locations: Vec<Option<FrameLocation>>, shared: &Shared) {
+        shared.is_out_of_space.store(false, Ordering::Release);
+        let mut locations = locations.into_iter();
+        while let Some(completed) =
+            self.pending_submissions.pop_front_if(|pending| pending.take_locations(&mut locations))
         {
-            shared.queued_bytes.fetch_sub(completed_submission.encoded_bytes, Ordering::Relaxed);
-            (completed_submission.submission.on_flushed)(FlushedSubmission {
-                locations: completed_submission.locations,
-            });
+            shared.queued_bytes.fetch_sub(completed.encoded_bytes, Ordering::Relaxed);
+            (completed.submission.on_flushed)(FlushedSubmission { locations: completed.locations });
         }
     }
 }
 
 impl PendingSubmission {
+    /// Returns the entries that still need a round.
+    fn unwritten_entries(&self) -> impl Iterator<Item = &Entry> {
+        let indexes = self.next_entry..self.submission.entries.len();
+        indexes.filter(|index| !self.is_skipped(*index)).map(|index| &self.submission.entries[index])
+    }
+
+    /// Takes the locations of this submission's entries from those of a synced round. Returns whether the submission is
+    /// now complete.
+    fn take_locations(&mut self, locations: &mut impl Iterator<Item = Option<FrameLocation>>) -> bool {
+        while self.written_entry_count < self.next_entry {
+            if !self.is_skipped(self.written_entry_count) {
+                let Some(location) = locations.next() else { return false };
+                self.locations[self.written_entry_count] = location;
+            }
+            self.written_entry_count += 1;
+        }
+        self.written_entry_count == self.submission.entries.len()
+    }
+
     fn is_skipped(&self, index: usize) -> bool {
         self.skipped_entries.get(index).copied().unwrap_or(false)
     }

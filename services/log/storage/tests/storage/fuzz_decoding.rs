@@ -108,6 +108,7 @@ proptest! {
             let body_len = if i == 0 { *len } else { body.len() as u32 };
             let header = RoundHeader {
                 generation: 1, round_number: next + i as u64, byte_offset, body_len, entry_count: 1, body_crc: seed.crc(body),
+                overlaps_previous: len % 2 == 1,
             };
             file.write_at(&[&header.encode(seed)[..], body].concat(), byte_offset).unwrap();
         }

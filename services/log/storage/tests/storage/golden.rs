@@ -139,6 +139,16 @@ fn write_round_encoding_is_stable() {
 }
 
 #[test]
+fn overlapping_round_encoding_is_stable() {
+    let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
+    let mut round = RoundBuilder::new(4096);
+    round.set_overlaps_previous(true);
+    let bytes = round.seal(&secret, 5, 6, 4096);
+    assert_golden("round_overlapping", bytes);
+    assert!(RoundHeader::decode(bytes, &secret, 5, 4096).unwrap().overlaps_previous);
+}
+
+#[test]
 fn moved_frame_encoding_is_stable() {
     let secret = DiskIdentity::read(&*formatted_disk(1)).unwrap().secret;
     let mut round = RoundBuilder::new(4096);

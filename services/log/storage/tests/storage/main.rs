@@ -12,6 +12,7 @@ mod index_model;
 mod index_over_volume;
 mod inspect;
 mod lane_gaps;
+mod overlapping_rounds;
 mod recycled_files;
 mod reserve_loan;
 mod sealed_files;

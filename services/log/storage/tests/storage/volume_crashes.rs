@@ -1,9 +1,10 @@
 //! Seeded tests of the volume on the simulated disk, with power loss, kills, EIO or a full disk at any operation.
 //!
-//! Every recovery must yield the acknowledged writes, plus at most the whole write in flight. Each frame keeps its
+//! Every recovery must yield the acknowledged writes, plus a prefix of the rounds in flight. Each frame keeps its
 //! bytes, order and location, and no truncated frame reappears. Covers faults 1, 7, 8, 9, 31, 35 and 37 of the fault
 //! model.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
@@ -29,6 +30,8 @@ struct Coverage {
     no_space_errors: u64,
     truncations: u64,
     file_rollovers: u64,
+    overlapping_writes: u64,
+    faults_with_two_in_flight: u64,
 }
 
 struct Harness {
@@ -39,8 +42,10 @@ struct Harness {
     volume_disk: Arc<dyn Disk>,
     config: VolumeConfig,
     acked_model: VolumeModel,
-    /// The expected state if the write in flight at the crash reached the disk.
-    in_flight_model: Option<VolumeModel>,
+    /// The expected state after each round that was in flight at the crash.
+    in_flight_models: Vec<VolumeModel>,
+    /// Whether some rounds are written in overlapping pairs.
+    overlaps_rounds: bool,
     /// Each shard's applied seq; frames up to it are never truncated.
     applied_seqs: Vec<u64>,
     epoch: u32,
@@ -69,7 +74,8 @@ impl Harness {
             rng,
             config,
             acked_model: VolumeModel::default(),
-            in_flight_model: None,
+            in_flight_models: Vec::new(),
+            overlaps_rounds: false,
             applied_seqs: vec![0; shard_count],
             epoch: 1,
         }
@@ -90,24 +96,57 @@ impl Harness {
         coverage.torn_writes += u64::from(recovered.torn_tail.is_some());
         let reader = volume.reader();
         if let Some(difference) = self.acked_model.first_difference(&recovered, &reader, &applied_seq_of) {
-            let in_flight_model = self.in_flight_model.take();
-            match in_flight_model
-                .map(|model| (model.first_difference(&recovered, &reader, &applied_seq_of), model))
-            {
-                Some((None, model)) => {
-                    coverage.surviving_unacked_writes += 1;
-                    // Recovery found the in-flight write, so it now counts as acknowledged.
-                    self.acked_model = model;
-                }
-                other => panic!(
-                    "seed {}: recovered state matches neither the acknowledged rounds ({difference}) nor those plus the in-flight round ({:?})",
+            let difference_from =
+                |model: &VolumeModel| model.first_difference(&recovered, &reader, &applied_seq_of);
+            let Some(model) = self.in_flight_models.iter().find(|model| difference_from(model).is_none())
+            else {
+                panic!(
+                    "seed {}: recovered state matches neither the acknowledged rounds ({difference}) nor those plus in-flight rounds ({:?})",
                     self.seed,
-                    other.map(|(difference, _)| difference)
-                ),
+                    self.in_flight_models.iter().map(difference_from).collect::<Vec<_>>()
+                );
+            };
+            coverage.surviving_unacked_writes += 1;
+            // Recovery found the in-flight write, so it now counts as acknowledged.
+            self.acked_model = model.clone();
+        }
+        self.in_flight_models.clear();
+        Some(volume)
+    }
+
+    /// Writes the entries as two rounds in flight, which run in either order. Returns `false` after a fatal error.
+    fn write_overlapping(&mut self, volume: &mut Volume, entries: &[Entry], coverage: &mut Coverage) -> bool {
+        let (first_entries, second_entries) = entries.split_at(self.rng.random_range(1..entries.len()));
+        let mut writes = match volume.begin_round(first_entries) {
+            Ok(write) => vec![write],
+            Err(error) => return !matches!(error, WriteError::Fatal(_)),
+        };
+        if volume.can_overlap(second_entries.iter().map(Entry::encoded_len).sum()) {
+            writes.push(volume.begin_round(second_entries).unwrap());
+            coverage.overlapping_writes += 1;
+        }
+        let mut unacked = VecDeque::from([first_entries, second_entries]);
+        unacked.truncate(writes.len());
+        if self.rng.random_bool(0.5) {
+            writes.reverse();
+        }
+        let mut has_failed = false;
+        for mut write in writes {
+            // A round that has begun runs even if the other round has failed.
+            write.run();
+            has_failed |= volume.end_round(write).is_err();
+            while let Ok(Some(locations)) = volume.take_synced_round() {
+                self.acked_model.apply(unacked.pop_front().unwrap(), Some(&locations));
             }
         }
-        self.in_flight_model = None;
-        Some(volume)
+        assert_eq!(has_failed, !unacked.is_empty(), "seed {}", self.seed);
+        coverage.faults_with_two_in_flight += u64::from(unacked.len() == 2);
+        let mut model = self.acked_model.clone();
+        for entries in unacked {
+            model.apply(entries, None);
+            self.in_flight_models.push(model.clone());
+        }
+        !has_failed
     }
 
     fn random_entries(&mut self, coverage: &mut Coverage) -> Vec<Entry> {
@@ -162,6 +201,12 @@ impl Harness {
                 _ => {}
             }
             let entries = self.random_entries(coverage);
+            if self.overlaps_rounds && entries.len() > 1 {
+                if self.write_overlapping(volume, &entries, coverage) {
+                    continue;
+                }
+                return;
+            }
             match volume.write_round(&entries) {
                 Ok(locations) => {
                     self.acked_model.apply(&entries, Some(&locations));
@@ -175,7 +220,7 @@ impl Harness {
                 Err(WriteError::Fatal(_)) => {
                     let mut in_flight_model = self.acked_model.clone();
                     in_flight_model.apply(&entries, None);
-                    self.in_flight_model = Some(in_flight_model);
+                    self.in_flight_models = vec![in_flight_model];
                     // After a fatal error, the volume rejects writes even though the disk works again.
                     let retry_result = volume.write_round(&entries);
                     assert!(
@@ -202,8 +247,8 @@ impl Harness {
         if let Some(mut volume) = self.open(coverage) {
             self.write(&mut volume, coverage);
             coverage.crashes_during_write += u64::from(self.disk.crashed());
-            coverage.sync_errors += u64::from(fault_kind == 1 && self.in_flight_model.is_some());
-            coverage.write_errors += u64::from(fault_kind == 2 && self.in_flight_model.is_some());
+            coverage.sync_errors += u64::from(fault_kind == 1 && !self.in_flight_models.is_empty());
+            coverage.write_errors += u64::from(fault_kind == 2 && !self.in_flight_models.is_empty());
         } else {
             assert!(fault_kind < 3, "seed {}: open failed on a disk without trouble", self.seed);
             coverage.crashes_during_open += 1;
@@ -261,6 +306,16 @@ fn recovers_exactly_the_acknowledged_writes() {
             "something hardly ever happened: {coverage:?}"
         );
     }
+}
+
+#[test]
+fn recovers_the_acknowledged_writes_with_two_rounds_in_flight() {
+    let mut coverage = Coverage::default();
+    for seed in seeds_to_run(400) {
+        Harness { overlaps_rounds: true, ..Harness::new(seed, None) }.run(&mut coverage);
+    }
+    let is_covered = coverage.overlapping_writes > 500 && coverage.faults_with_two_in_flight > 20;
+    assert!(is_covered || std::env::var("MERIDIAN_SEED").is_ok(), "{coverage:?}");
 }
 
 /// A durability bug injected between the volume and the disk.

@@ -598,7 +598,7 @@ fn rejects_newer_version_without_writing() {
     let mut round = RoundBuilder::new(BLOCK_BYTES);
     let mut newer_round = [0; 64];
     newer_round.copy_from_slice(&round.seal(&secret(), 1, volume.next_round(), byte_offset)[..64]);
-    newer_round[4] = 2;
+    newer_round[4] = 3;
     let mut record = [0u8; 32];
     record[0] = 0x90;
     record[1] = 1;
@@ -611,6 +611,7 @@ fn rejects_newer_version_without_writing() {
         body_len: 32,
         entry_count: 1,
         body_crc: CrcSeed::new(&secret(), 1).crc(&record),
+        overlaps_previous: false,
     }
     .encode(CrcSeed::new(&secret(), 1))
     .to_vec();

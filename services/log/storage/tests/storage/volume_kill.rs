@@ -42,6 +42,7 @@ fn run_child(dir: &Path) {
     let (volume, recovered) = open_volume(dir);
     let on_fatal = Box::new(|error| panic!("{error}"));
     let (handle, _thread) = VolumeWriter::spawn(volume, WriterConfig::default(), on_fatal).unwrap();
+    handle.enable_overlapping_rounds();
     // Each shard's last seq, and the chain hashes that this process knows.
     let mut logs: Vec<(ShardId, Seq, Vec<ChainHash>)> = (0..SHARD_COUNT)
         .map(|no| {

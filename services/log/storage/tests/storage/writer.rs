@@ -32,9 +32,11 @@ enum WriteMode {
     Thread,
     /// A separate thread performs small writes by calling `write_inline`.
     Inline,
+    /// The overlap thread also writes rounds.
+    Overlap,
 }
 
-/// Runs each listed test twice: with `WriteMode::Thread` and with `WriteMode::Inline`.
+/// Runs each listed test in every `WriteMode`.
 macro_rules! test_both_modes {
     ($($test:ident),* $(,)?) => {
         mod thread_mode {
@@ -42,6 +44,9 @@ macro_rules! test_both_modes {
         }
         mod inline_mode {
             $(#[test] fn $test() { super::$test(super::WriteMode::Inline); })*
+        }
+        mod overlap_mode {
+            $(#[test] fn $test() { super::$test(super::WriteMode::Overlap); })*
         }
     };
 }
@@ -72,6 +77,8 @@ fn start_writer(disk: Arc<SimDisk>, mode: WriteMode) -> WriterFixture {
     let (handle, thread) = VolumeWriter::spawn(volume, WriterConfig::default(), on_fatal).unwrap();
     if mode == WriteMode::Inline {
         spawn_inline_writer(&handle);
+    } else if mode == WriteMode::Overlap {
+        handle.enable_overlapping_rounds();
     }
     WriterFixture { disk, handle, thread, fatal_errors }
 }

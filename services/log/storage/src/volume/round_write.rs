@@ -1,0 +1,74 @@
+//! The disk I/O of one round, which needs no access to the volume and can therefore run on any thread.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::error::WriteError;
+use crate::aligned::BLOCK_BYTES;
+use crate::disk::{DiskFile, is_disk_full};
+use crate::round::RoundBuilder;
+
+/// The duration of a non-empty round (one write and fsync).
+#[derive(Clone, Copy, Debug)]
+pub struct RoundTiming {
+    /// Time to write and sync the round.
+    pub total_time: Duration,
+    /// Time spent in the sync alone.
+    pub sync_time: Duration,
+}
+
+/// An assembled round with its place in the volume. Run it, then pass it to
+/// [`Volume::end_round`](super::Volume::end_round).
+#[must_use = "the volume waits for this round"]
+pub struct RoundWrite {
+    pub(super) file: Arc<dyn DiskFile>,
+    pub(super) builder: RoundBuilder,
+    pub(super) number: u64,
+    pub(super) byte_offset: u64,
+    /// `None` until the round has run.
+    pub(super) result: Option<Result<RoundTiming, WriteError>>,
+}
+
+impl std::fmt::Debug for RoundWrite {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RoundWrite").field("number", &self.number).finish_non_exhaustive()
+    }
+}
+
+impl RoundWrite {
+    /// Writes and syncs the round. Further calls do nothing, so a failed sync is never retried.
+    pub fn run(&mut self) {
+        if self.result.is_none() {
+            self.result = Some(self.write_and_sync());
+        }
+    }
+
+    fn write_and_sync(&self) -> Result<RoundTiming, WriteError> {
+        let bytes = self.builder.sealed_bytes();
+        // Check the alignment, because a misaligned write would silently fall back to the page cache.
+        debug_assert!(
+            self.byte_offset.is_multiple_of(BLOCK_BYTES as u64)
+                && bytes.as_ptr().align_offset(BLOCK_BYTES) == 0
+        );
+        if self.builder.needs_zeroed_space() {
+            zero_durably(&*self.file, self.byte_offset, bytes.len() as u64)?;
+        }
+        let started_at = Instant::now();
+        self.file.write_at(bytes, self.byte_offset).map_err(classify_write_error)?;
+        let write_time = started_at.elapsed();
+        self.file.sync_data().map_err(WriteError::Fatal)?;
+        let total_time = started_at.elapsed();
+        Ok(RoundTiming { total_time, sync_time: total_time - write_time })
+    }
+}
+
+/// Zeroes and syncs blocks that have no acknowledged data.
+pub(super) fn zero_durably(file: &dyn DiskFile, byte_offset: u64, len: u64) -> Result<(), WriteError> {
+    file.zero_range(byte_offset, len).and_then(|()| file.sync_data()).map_err(classify_write_error)
+}
+
+/// A copy-on-write file system can run out of space on an overwrite. That is not fatal, because the blocks have no
+/// acknowledged data.
+fn classify_write_error(error: std::io::Error) -> WriteError {
+    if is_disk_full(&error) { WriteError::NoSpace } else { WriteError::Fatal(error) }
+}

@@ -1,0 +1,353 @@
+//! Assembles rounds, and tracks them until they are synced.
+//!
+//! [`Volume::begin_round`] assembles a round, [`RoundWrite::run`] writes and syncs it, and [`Volume::end_round`] records
+//! the result. Two rounds can be in flight, and may end in either order, but [`Volume::take_synced_round`] reports them
+//! in order. The volume's state changes only then. All other writes require that no round is in flight.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+
+use meridian_types::{Seq, ShardId};
+
+use super::error::WriteError;
+use super::file_header::file_name;
+use super::recovery::{WritePosition, max_round_len, padded_round_len};
+use super::round_write::{RoundWrite, zero_durably};
+use super::{ShardLogEnd, Volume};
+use crate::aligned::BLOCK_BYTES;
+use crate::invariants;
+use crate::location::FrameLocation;
+use crate::record::{Entry, Promise};
+use crate::round::RoundBuilder;
+
+/// A round that has begun, and its effects on the volume. Locations are relative to the start of the round.
+#[derive(Default)]
+pub(super) struct RoundInFlight {
+    state: RoundState,
+    padded_len: u64,
+    /// Whether another round was in flight at any time during this one.
+    shared_the_disk: bool,
+    /// One item per entry; `None` for an entry that is not a frame.
+    locations: Vec<Option<FrameLocation>>,
+    log_ends: HashMap<ShardId, ShardLogEnd>,
+    promises: Vec<Promise>,
+    doubts: Vec<(ShardId, Option<Seq>)>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum RoundState {
+    #[default]
+    Running,
+    Synced,
+    NoSpace,
+}
+
+/// Returns the number and size of the leading entries that fit in `limit_bytes`. The first entry always fits.
+pub(crate) fn entries_that_fit<'a>(
+    entries: impl IntoIterator<Item = &'a Entry>,
+    limit_bytes: usize,
+) -> (usize, usize) {
+    let (mut count, mut bytes) = (0, 0);
+    for len in entries.into_iter().map(Entry::encoded_len) {
+        if count > 0 && bytes + len > limit_bytes {
+            break;
+        }
+        (count, bytes) = (count + 1, bytes + len);
+    }
+    (count, bytes)
+}
+
+impl Volume {
+    /// Writes the entries as one round and syncs the round. Returns one item per entry: the location of a frame, or
+    /// `None` for an entry that is not a frame.
+    ///
+    /// # Errors
+    /// After [`WriteError::Fatal`] every later call fails too. After any other error nothing was written.
+    pub fn write_round(&mut self, entries: &[Entry]) -> Result<Vec<Option<FrameLocation>>, WriteError> {
+        if entries.is_empty() {
+            return self.check_poison().map(|()| Vec::new());
+        }
+        self.write_alone(entries)
+    }
+
+    /// Appends an empty write round, as proof for recovery that the previous rounds were synced. Does nothing if the
+    /// previous round was empty too. Call this after 20 ms without writes. Returns whether a round was written.
+    ///
+    /// # Errors
+    /// [`WriteError::Fatal`].
+    pub fn write_idle_round(&mut self) -> Result<bool, WriteError> {
+        self.check_poison()?;
+        if self.last_round_empty || self.has_round_in_flight() {
+            return Ok(false);
+        }
+        self.write_empty_round()
+    }
+
+    /// Appends an empty write round, or returns `false` if the current file has no space for one. Every non-empty round
+    /// leaves one block free for an empty round.
+    pub(super) fn write_empty_round(&mut self) -> Result<bool, WriteError> {
+        if !self.fits_in_file(BLOCK_BYTES as u64) {
+            return Ok(false);
+        }
+        self.write_alone(&[]).map(|_| true)
+    }
+
+    fn write_alone(&mut self, entries: &[Entry]) -> Result<Vec<Option<FrameLocation>>, WriteError> {
+        assert!(!self.has_round_in_flight(), "a round is in flight");
+        let mut write = self.begin_round(entries)?;
+        write.run();
+        self.end_round(write)?;
+        Ok(self.take_synced_round()?.expect("the only round in flight has ended"))
+    }
+
+    pub fn has_round_in_flight(&self) -> bool {
+        !self.rounds_in_flight.is_empty()
+    }
+
+    /// Returns whether a round with `body_bytes` of entries can begin while the current round is in flight.
+    ///
+    /// Release 0.2.0 cannot read a volume with such a round.
+    pub fn can_overlap(&mut self, body_bytes: usize) -> bool {
+        self.rounds_in_flight.len() == 1
+            && self.rounds_in_flight[0].state == RoundState::Running
+            && self.fits_in_file(padded_round_len(body_bytes as u64) + BLOCK_BYTES as u64)
+            && self.open_second_descriptor()
+    }
+
+    /// Each round in flight needs its own descriptor. Linux reports a failed writeback once per descriptor, so on a
+    /// shared one, a round could consume the other round's error.
+    fn open_second_descriptor(&mut self) -> bool {
+        let Some(position) = &mut self.write_position else { return false };
+        if position.other_descriptor.is_none() {
+            position.other_descriptor =
+                self.disk.open_for_synced_writes(&file_name(position.file_number)).ok();
+        }
+        position.other_descriptor.is_some()
+    }
+
+    /// Assembles the entries as the next round. If a round is in flight, [`Volume::can_overlap`] must have allowed this
+    /// one.
+    ///
+    /// # Errors
+    /// Same as [`Volume::write_round`].
+    pub fn begin_round<'a>(
+        &mut self,
+        entries: impl IntoIterator<Item = &'a Entry>,
+    ) -> Result<RoundWrite, WriteError> {
+        self.check_poison()?;
+        let mut builder =
+            self.spare_builders.pop().unwrap_or_else(|| RoundBuilder::new(self.config.max_round_bytes));
+        builder.clear();
+        let mut round = RoundInFlight::default();
+        let result = entries
+            .into_iter()
+            .try_for_each(|entry| self.stage(entry, &mut builder, &mut round))
+            .and_then(|()| self.make_room_for(&builder));
+        if let Err(error) = self.poison_if_fatal(result) {
+            self.spare_builders.push(builder);
+            return Err(error);
+        }
+        let number = self.next_round + self.rounds_in_flight.len() as u64;
+        let bytes_in_flight = self.bytes_in_flight();
+        let position = self.write_position.as_mut().expect("the volume has room for the round");
+        if let Some(previous) = self.rounds_in_flight.back_mut() {
+            let other_descriptor = position.other_descriptor.as_mut().expect("`can_overlap` opened it");
+            std::mem::swap(&mut position.file, other_descriptor);
+            (previous.shared_the_disk, round.shared_the_disk) = (true, true);
+            builder.set_overlaps_previous(true);
+        }
+        let byte_offset = position.byte_offset + bytes_in_flight;
+        builder.seal(&self.identity.secret, position.file_generation, number, byte_offset);
+        round.padded_len = builder.padded_len();
+        self.rounds_in_flight.push_back(round);
+        Ok(RoundWrite { file: Arc::clone(&position.file), builder, number, byte_offset, result: None })
+    }
+
+    fn stage(
+        &mut self,
+        entry: &Entry,
+        builder: &mut RoundBuilder,
+        round: &mut RoundInFlight,
+    ) -> Result<(), WriteError> {
+        let bytes = padded_round_len((builder.body_len() + entry.encoded_len()) as u64);
+        let max = max_round_len(self.config.file_bytes);
+        if bytes > max {
+            return Err(WriteError::TooLarge { bytes, max });
+        }
+        let shard = entry.shard();
+        let last_seq = (round.log_ends.get(&shard))
+            .or_else(|| self.rounds_in_flight.back()?.log_ends.get(&shard))
+            .or_else(|| self.log_ends.get(&shard))
+            .map(|log_end| log_end.seq);
+        let byte_offset = builder.push(entry);
+        let mut location = None;
+        match entry {
+            Entry::Frame(frame) | Entry::Moved(frame) => {
+                let (is_new, found) = (matches!(entry, Entry::Frame(_)), frame.header.seq);
+                // A last seq of 0 means that the log is empty or fully truncated, so it may start at any seq.
+                if let Some(last) = last_seq.filter(|last| is_new && *last > Seq::ZERO)
+                    && found != last.next()
+                {
+                    return Err(WriteError::OutOfOrder { shard, last, found });
+                }
+                location =
+                    Some(FrameLocation { file_number: 0, byte_offset, len: frame.encoded_len() as u32 });
+                // Replay points refer to the location of each shard's last frame, so follow that frame if it moves.
+                if is_new || last_seq == Some(frame.header.last_seq()) {
+                    round.log_ends.insert(shard, ShardLogEnd { seq: frame.header.last_seq(), location });
+                }
+            }
+            Entry::Truncation { from, .. } => {
+                if last_seq.is_some_and(|last| *from <= last) {
+                    round.log_ends.insert(shard, ShardLogEnd { seq: from.prev(), location: None });
+                }
+            }
+            Entry::Promise(promise) => round.promises.push(*promise),
+            Entry::Doubt { from, .. } => {
+                round.doubts.push((shard, *from));
+                self.is_clean = false;
+            }
+            Entry::Applied { .. } => {}
+        }
+        round.locations.push(location);
+        Ok(())
+    }
+
+    /// Rolls to a new file if the round does not fit in the current one.
+    fn make_room_for(&mut self, builder: &RoundBuilder) -> Result<(), WriteError> {
+        assert!(self.rounds_in_flight.len() < 2, "two rounds are in flight");
+        self.erase_orphaned_round()?;
+        // Leave one block of the file free for the empty write round that may follow this write.
+        let empty_round_bytes = if builder.entry_count() > 0 { BLOCK_BYTES as u64 } else { 0 };
+        if !self.fits_in_file(builder.padded_len() + empty_round_bytes) {
+            self.roll_file()?;
+            self.file_pool.record_file_filled();
+        }
+        Ok(())
+    }
+
+    fn fits_in_file(&self, bytes: u64) -> bool {
+        let has_room = |position: &WritePosition| {
+            position.byte_offset + self.bytes_in_flight() + bytes <= position.file_len
+        };
+        self.write_position.as_ref().is_some_and(has_room)
+    }
+
+    fn bytes_in_flight(&self) -> u64 {
+        self.rounds_in_flight.iter().map(|round| round.padded_len).sum()
+    }
+
+    /// Erases the header of a round whose predecessor was torn. Must precede any other write, because recovery would
+    /// accept the round once a new round has taken its predecessor's number.
+    pub(super) fn erase_orphaned_round(&mut self) -> Result<(), WriteError> {
+        if let Some(position) = &mut self.write_position
+            && let Some(byte_offset) = position.orphaned_round_offset
+        {
+            zero_durably(&*position.file, byte_offset, BLOCK_BYTES as u64)?;
+            position.orphaned_round_offset = None;
+        }
+        Ok(())
+    }
+
+    /// Records the result of a round that has run. Call [`Volume::take_synced_round`] next.
+    ///
+    /// # Errors
+    /// [`WriteError::Fatal`]. No round in flight is then reported as synced.
+    pub fn end_round(&mut self, write: RoundWrite) -> Result<(), WriteError> {
+        self.check_poison()?;
+        let RoundWrite { builder, number, byte_offset, result, .. } = write;
+        let is_empty = builder.entry_count() == 0;
+        self.spare_builders.push(builder);
+        let result =
+            result.unwrap_or_else(|| Err(WriteError::Fatal(io::Error::other("a round ended before it ran"))));
+        let timing = match self.poison_if_fatal(result) {
+            Ok(timing) => Some(timing),
+            Err(WriteError::NoSpace) => None,
+            Err(error) => return Err(error),
+        };
+        let index = number.checked_sub(self.next_round);
+        let Some(round) = index.and_then(|index| self.rounds_in_flight.get_mut(index as usize)) else {
+            return Ok(());
+        };
+        let Some(timing) = timing else {
+            round.state = RoundState::NoSpace;
+            return Ok(());
+        };
+        round.state = RoundState::Synced;
+        let disk_time = if round.shared_the_disk { timing.total_time / 2 } else { timing.total_time };
+        let file_len = self.write_position.as_ref().map_or(0, |position| position.file_len);
+        self.file_pool.record_round(round.padded_len, disk_time, file_len.saturating_sub(byte_offset));
+        if is_empty {
+            self.file_pool.record_idle();
+        } else if let Some(observer) = &self.round_observer {
+            observer(timing);
+        }
+        Ok(())
+    }
+
+    /// If the oldest round in flight is synced, returns the locations of its entries, which may now be acknowledged.
+    /// Call this until it returns `None`.
+    ///
+    /// # Errors
+    /// [`WriteError::NoSpace`] if the oldest round did not fit on the disk. All rounds in flight are then discarded, and
+    /// their entries can be written again.
+    pub fn take_synced_round(&mut self) -> Result<Option<Vec<Option<FrameLocation>>>, WriteError> {
+        self.check_poison()?;
+        let (Some(oldest), Some(newest), Some(position)) =
+            (self.rounds_in_flight.front(), self.rounds_in_flight.back(), &mut self.write_position)
+        else {
+            return Ok(None);
+        };
+        match (oldest.state, newest.state) {
+            (RoundState::Synced, _) => {}
+            (_, RoundState::Synced) if !invariants::must_await_earlier_rounds() => {}
+            (RoundState::Running, _) | (RoundState::NoSpace, RoundState::Running) => return Ok(None),
+            (RoundState::NoSpace, _) => {
+                if self.rounds_in_flight.len() > 1 {
+                    position.orphaned_round_offset = Some(position.byte_offset + oldest.padded_len);
+                }
+                self.rounds_in_flight.clear();
+                return Err(WriteError::NoSpace);
+            }
+        }
+        let (file_number, round_start_byte) = (position.file_number, position.byte_offset);
+        position.byte_offset += oldest.padded_len;
+        if let Some(open) = self.files.get(file_number) {
+            open.set_synced_len(position.byte_offset);
+        }
+        let round = self.rounds_in_flight.pop_front();
+        Ok(round.map(|round| self.apply_synced_round(round, file_number, round_start_byte)))
+    }
+
+    fn apply_synced_round(
+        &mut self,
+        round: RoundInFlight,
+        file_number: u64,
+        round_start_byte: u64,
+    ) -> Vec<Option<FrameLocation>> {
+        let resolve = |location: Option<FrameLocation>| {
+            location.map(|location| FrameLocation {
+                file_number,
+                byte_offset: round_start_byte + location.byte_offset,
+                ..location
+            })
+        };
+        self.next_round += 1;
+        self.last_round_empty = round.locations.is_empty();
+        for (shard, log_end) in round.log_ends {
+            self.log_ends.insert(shard, ShardLogEnd { location: resolve(log_end.location), ..log_end });
+        }
+        for promise in round.promises {
+            self.shards_with_hidden_promise.remove(&promise.shard);
+            self.promises.insert(promise.shard, promise);
+        }
+        for (shard, from) in round.doubts {
+            match from {
+                Some(from) => self.doubt_start_seqs.insert(shard, from),
+                None => self.doubt_start_seqs.remove(&shard),
+            };
+        }
+        round.locations.into_iter().map(resolve).collect()
+    }
+}

@@ -1,0 +1,203 @@
+//! Tests two rounds in flight: the order of acknowledgements, failed syncs, and recovery from torn and corrupt rounds.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::{Duration, Instant};
+
+use crate::common::{VolumeModel, formatted_disk, shard};
+use meridian_storage::disk::{DiskObserver, ObservedDisk};
+use meridian_storage::volume::file_name;
+use meridian_storage::{
+    Entry, PowerLossMode, RecoveredVolume, RoundWrite, SimDisk, Submission, Volume, VolumeConfig,
+    VolumeWriter, WriteError, WriterConfig,
+};
+use meridian_types::{LogEpoch, Seq};
+use parking_lot::Mutex;
+
+const CONFIG: VolumeConfig =
+    VolumeConfig { file_bytes: 1 << 20, max_round_bytes: 256 << 10, spare_files: 0, reserve_bytes: 0 };
+/// The first round with entries follows the file header and the empty round of startup.
+const FIRST_ROUND_BYTE: u64 = 2 * 4096;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+
+fn open(disk: &Arc<SimDisk>) -> (Volume, RecoveredVolume) {
+    Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO).unwrap()
+}
+
+fn next_entry(model: &mut VolumeModel, payload_bytes: usize) -> Entry {
+    let entry = Entry::Frame(model.next_frame(shard(0), LogEpoch(1), vec![7; payload_bytes]));
+    model.apply(std::slice::from_ref(&entry), None);
+    entry
+}
+
+/// Begins two rounds of one block each.
+fn begin_pair(volume: &mut Volume) -> (RoundWrite, RoundWrite) {
+    let mut model = VolumeModel::default();
+    let first = volume.begin_round([&next_entry(&mut model, 1000)]).unwrap();
+    assert!(volume.can_overlap(1088));
+    let second = volume.begin_round([&next_entry(&mut model, 1000)]).unwrap();
+    assert!(!volume.can_overlap(1088), "at most two rounds are in flight");
+    (first, second)
+}
+
+/// Runs a round, and returns the number of rounds that may then be acknowledged.
+fn finish(volume: &mut Volume, mut write: RoundWrite) -> usize {
+    write.run();
+    volume.end_round(write).unwrap();
+    std::iter::from_fn(|| volume.take_synced_round().unwrap()).count()
+}
+
+fn frame_count(recovered: &RecoveredVolume) -> usize {
+    recovered.shards.get(&shard(0)).map_or(0, |shard| shard.frames.len())
+}
+
+#[test]
+fn reports_rounds_in_order() {
+    let disk = formatted_disk(1);
+    let (mut volume, _) = open(&disk);
+    let (first, second) = begin_pair(&mut volume);
+    assert_eq!(finish(&mut volume, second), 0);
+    assert_eq!(finish(&mut volume, first), 2);
+    disk.lose_power(PowerLossMode::KeepNone);
+    assert_eq!(frame_count(&open(&disk).1), 2);
+}
+
+/// The first round's sync fails, and the second round reaches the volume before that failure does.
+#[test]
+fn failed_sync_fails_both_rounds() {
+    let disk = formatted_disk(1);
+    let (mut volume, _) = open(&disk);
+    let (mut first, mut second) = begin_pair(&mut volume);
+    disk.fail_sync(0);
+    first.run();
+    second.run();
+    assert!(matches!(volume.end_round(second), Err(WriteError::Fatal(_))), "each has its own descriptor");
+    assert!(volume.end_round(first).is_err() && volume.take_synced_round().is_err());
+}
+
+#[test]
+fn erases_complete_round_after_torn_round() {
+    // Lose the first round's header, or only a part of its payload. Crash at each step of the next startup.
+    for (lost_sector, crash_step) in
+        [0, 1].into_iter().flat_map(|sector| (1..10).map(move |step| (sector, step)))
+    {
+        let disk = formatted_disk(crash_step);
+        let (mut volume, _) = open(&disk);
+        let (mut first, mut second) = begin_pair(&mut volume);
+        first.run();
+        second.run();
+        disk.zero_range(&file_name(1), FIRST_ROUND_BYTE + lost_sector * 512, 512);
+        disk.kill();
+        disk.crash_at_operation(disk.op_count() + crash_step);
+        if let Ok((_, recovered)) = Volume::open(disk.clone(), CONFIG, &|_| Seq::ZERO) {
+            assert_eq!(recovered.torn_tail.map(|tail| tail.byte_offset), Some(FIRST_ROUND_BYTE));
+        }
+        // An empty round takes the torn round's number and length, so it would make the second round valid.
+        for _ in 0..2 {
+            disk.lose_power(PowerLossMode::KeepRandom);
+            let (_, recovered) = open(&disk);
+            assert_eq!((frame_count(&recovered), recovered.damage), (0, Vec::new()), "step {crash_step}");
+        }
+    }
+}
+
+#[test]
+fn reports_corruption_of_overlapped_round_once_a_later_write_proves_its_sync() {
+    for starts_new_file in [false, true] {
+        let disk = formatted_disk(1);
+        let (mut volume, _) = open(&disk);
+        let (first, second) = begin_pair(&mut volume);
+        assert_eq!(finish(&mut volume, first) + finish(&mut volume, second), 2);
+        if starts_new_file {
+            volume.release_files(&[], &[]).unwrap();
+        } else {
+            assert!(volume.write_idle_round().unwrap());
+        }
+        assert!(disk.flip_bits(&file_name(1), FIRST_ROUND_BYTE + 600, 1));
+        disk.kill();
+        let (_, recovered) = open(&disk);
+        assert_eq!((recovered.damage.len(), recovered.torn_tail), (1, None));
+        assert_eq!(recovered.shards[&shard(0)].last_header.map(|header| header.seq), Some(Seq(2)));
+    }
+}
+
+/// Counts syncs, and can block the next one.
+#[derive(Default)]
+struct SyncBlocker {
+    sync_count: AtomicU64,
+    resume: Mutex<Option<Receiver<()>>>,
+}
+
+impl SyncBlocker {
+    /// Blocks the next sync until the returned sender is dropped.
+    fn block_next_sync(&self) -> Sender<()> {
+        let (sender, receiver) = channel();
+        self.sync_count.store(0, Ordering::SeqCst);
+        *self.resume.lock() = Some(receiver);
+        sender
+    }
+
+    fn has_synced(&self, count: u64) -> bool {
+        self.sync_count.load(Ordering::SeqCst) >= count
+    }
+}
+
+impl DiskObserver for SyncBlocker {
+    fn before_sync(&self) {
+        if std::thread::current()
+            .name()
+            .is_some_and(|name| ["volume-writer", "volume-overlap"].contains(&name))
+        {
+            let resume = self.resume.lock().take();
+            self.sync_count.fetch_add(1, Ordering::SeqCst);
+            if let Some(resume) = resume {
+                let _ = resume.recv();
+            }
+        }
+    }
+}
+
+#[test]
+fn writer_overlaps_large_rounds_and_acknowledges_in_order() {
+    let (disk, blocker) = (formatted_disk(1), Arc::new(SyncBlocker::default()));
+    let observed_disk = Arc::new(ObservedDisk::new(disk.clone(), blocker.clone()));
+    let (volume, _) = Volume::open(observed_disk, CONFIG, &|_| Seq::ZERO).unwrap();
+    let on_fatal = Box::new(|error: io::Error| panic!("{error}"));
+    let (handle, thread) = VolumeWriter::spawn(volume, WriterConfig::default(), on_fatal).unwrap();
+    handle.enable_overlapping_rounds();
+    let (mut model, (ack_sender, acks)) = (VolumeModel::default(), channel());
+    let submit = |entries: Vec<Entry>| {
+        let (ack_sender, has_entries) = (ack_sender.clone(), !entries.is_empty());
+        let on_flushed = Box::new(move |flushed: meridian_storage::FlushedSubmission| {
+            if has_entries {
+                ack_sender.send(flushed.locations[0].unwrap().byte_offset).unwrap();
+            }
+        });
+        handle.submit(Submission { shard: shard(0), entries, on_flushed });
+    };
+    let wait_for_syncs = |count: u64| {
+        let started_at = Instant::now();
+        while !blocker.has_synced(count) {
+            assert!(started_at.elapsed() < WAIT_TIMEOUT, "sync {count} never started");
+            // Repeat the wake-up, which the overlap thread misses if it is still starting.
+            submit(Vec::new());
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    };
+    let resume = blocker.block_next_sync();
+    submit(vec![next_entry(&mut model, 10)]);
+    wait_for_syncs(1);
+    submit(vec![next_entry(&mut model, 200_000)]);
+    wait_for_syncs(2);
+    assert!(acks.try_recv().is_err(), "the first round is not synced");
+    drop(resume);
+    let byte_offsets = [(); 2].map(|()| acks.recv_timeout(WAIT_TIMEOUT).unwrap());
+    assert_eq!(byte_offsets, [FIRST_ROUND_BYTE + 64, FIRST_ROUND_BYTE + 4096 + 64]);
+    handle.shutdown();
+    thread.join().unwrap();
+    disk.lose_power(PowerLossMode::KeepNone);
+    let (volume, recovered) = open(&disk);
+    assert_eq!(model.first_difference(&recovered, &volume.reader(), &|_| Seq::ZERO), None);
+}

@@ -721,7 +721,8 @@ impl TaskState {
         let (shard, through) = (self.task.shard, self.applied_seq());
         if through > self.submitted_applied_mark {
             self.submitted_applied_mark = through;
-            self.unsubmitted_entries.push(Entry::Applied { shard, through });
+            // The mark goes before the frames, because a round that ends with a record may need an extra sync.
+            self.unsubmitted_entries.insert(0, Entry::Applied { shard, through });
         }
     }
 

@@ -9,13 +9,14 @@
 
 mod faults;
 mod fuse;
+mod iops_limit;
 mod names;
 mod page_cache;
 mod tree;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use fuser::{BackgroundSession, Config, MountOption};
 use rand::SeedableRng as _;
@@ -26,6 +27,7 @@ use crate::shell::run;
 
 pub use faults::SyncReleaseMode;
 use fuse::FuseAdapter;
+use iops_limit::IopsLimit;
 use tree::FileTree;
 
 /// File system name in the mount table, used to find leftover mounts.
@@ -124,6 +126,12 @@ impl PowerLossFs {
     /// Delays syncs of paths that contain the given text. `None` removes the delay.
     pub fn set_sync_delay(&self, slow: Option<(&str, Duration)>) {
         self.tree.faults.delay_syncs(slow);
+    }
+
+    /// Limits the disk to `iops` operations per second. A sync costs one operation per 256 KiB that it writes, and one
+    /// for the flush. Reads are free.
+    pub fn limit_iops(&self, iops: u32) {
+        *self.tree.iops_limit.lock() = Some(IopsLimit::new(iops, Instant::now()));
     }
 
     /// Makes syncs of paths that contain `pattern` succeed without making any data durable. No application can survive

@@ -7,11 +7,13 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _, Per
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use rand::Rng;
 
 use super::faults::{SyncFaults, SyncOutcome};
+use super::iops_limit::IopsLimit;
 use super::names::{NameTable, TRASH_DIR};
 use super::page_cache::{BackingStore, BlockLoss, PageCache};
 
@@ -36,6 +38,7 @@ pub struct FileTree {
     sync_count: AtomicU64,
     /// Fault rules applied to syncs.
     pub faults: SyncFaults,
+    pub iops_limit: Mutex<Option<IopsLimit>>,
 }
 
 struct BackingFile<'a>(&'a File);
@@ -80,6 +83,7 @@ impl FileTree {
             next_handle: AtomicU64::new(1),
             sync_count: AtomicU64::new(0),
             faults: SyncFaults::default(),
+            iops_limit: Mutex::default(),
         })
     }
 
@@ -234,6 +238,10 @@ impl FileTree {
     /// Syncs a file, subject to the fault rules.
     pub fn sync(&self, handle: u64) -> io::Result<()> {
         let cached_file = self.file_of_handle(handle)?;
+        let dirty_bytes = cached_file.page_cache.lock().dirty_bytes();
+        let stall =
+            self.iops_limit.lock().as_mut().map(|limit| limit.charge_sync(dirty_bytes, Instant::now()));
+        std::thread::sleep(stall.unwrap_or_default());
         let outcome = self.faults.await_outcome(&self.path_of_handle(handle));
         self.sync_count.fetch_add(1, Ordering::Relaxed);
         let mut page_cache = cached_file.page_cache.lock();

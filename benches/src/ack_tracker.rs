@@ -20,6 +20,8 @@ pub struct PublishStats {
     pub measured_acks: u64,
     /// Latency from an event's scheduled send time to its ack, excluding the warm-up.
     pub ack_latency: Latencies,
+    /// Time from the start of the load to the first ack.
+    pub first_ack_time: Duration,
     /// Time from the start of the load to the last ack.
     pub last_ack_time: Duration,
     /// How late events were sent compared with their schedule, in a fixed-rate load.
@@ -117,6 +119,7 @@ impl PublishStats {
             total_acked: 0,
             measured_acks: 0,
             ack_latency: Latencies::new(),
+            first_ack_time: Duration::ZERO,
             last_ack_time: Duration::ZERO,
             send_delay: Latencies::new(),
             last_sent_at: Duration::ZERO,
@@ -124,6 +127,9 @@ impl PublishStats {
     }
 
     fn record_ack(&mut self, timings: &BenchTimings, due: Duration, ack_time: Duration) {
+        if self.total_acked == 0 {
+            self.first_ack_time = ack_time;
+        }
         self.total_acked += 1;
         self.last_ack_time = self.last_ack_time.max(ack_time);
         let measurement_end = timings.warm_up_period + timings.measured_period;
@@ -158,6 +164,7 @@ mod tests {
         }
         let stats = tracker.finish(Latencies::new(), ms(190)).unwrap();
         assert_eq!((stats.total_acked, stats.measured_acks, stats.ack_latency.count()), (4, 2, 2));
+        assert_eq!(stats.first_ack_time, ms(50));
         assert_eq!((stats.last_ack_time, stats.last_sent_at), (ms(230), ms(190)));
         let max_latency_micros = stats.ack_latency.quantiles().unwrap().max;
         assert!(

@@ -1,11 +1,13 @@
 //! A common interface to the servers, publishers and readers of Meridian, JetStream and Kafka.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use tokio::time::sleep;
 
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
 use crate::jetstream::{self, JetStream};
@@ -15,6 +17,9 @@ use crate::plan::{BatchMode, SystemUnderTest, Topology};
 use crate::site::Site;
 use crate::tools::Binaries;
 use crate::usage::NodeProcess;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The running servers of one system. They are killed on drop.
 pub enum Cluster {
@@ -47,7 +52,7 @@ impl Cluster {
     /// Starts the servers in a new directory and waits until they are ready.
     ///
     /// # Errors
-    /// Fails if a server does not start, or if only Meridian supports the topology.
+    /// Fails if a server does not start.
     pub async fn start(
         system: SystemUnderTest,
         topology: Topology,
@@ -55,20 +60,25 @@ impl Cluster {
         tools: &Binaries,
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
-        if topology == Topology::ThreeNodes && !matches!(system, SystemUnderTest::Meridian(_)) {
-            return Err(BenchError::other("peers are measured with one node a region"));
-        }
         Ok(match system {
             SystemUnderTest::Meridian(security) => Self::Meridian(
                 MeridianCluster::start(tools.meridian_path(), security, topology, sites, dir).await?,
             ),
             SystemUnderTest::JetStream(sync_mode) => {
                 let options = jetstream::JetStreamOptions { sync_mode };
-                Self::JetStream(JetStream::start(tools.nats_server_path()?, options, sites, dir).await?)
+                let binary = tools.nats_server_path()?;
+                Self::JetStream(match topology {
+                    Topology::ThreeNodes => {
+                        JetStream::start_replicated(binary, options, &sites[0], dir).await?
+                    }
+                    _ => JetStream::start(binary, options, sites, dir).await?,
+                })
             }
             SystemUnderTest::Kafka(flush_policy, tuning) => {
                 let options = kafka::Options { flush_policy, tuning };
-                let servers = Kafka::start(tools.kafka_jars()?, options, sites, dir).await?;
+                let nodes_per_region = topology.node_count() / sites.len();
+                let servers =
+                    Kafka::start(tools.kafka_jars()?, options, sites, nodes_per_region, dir).await?;
                 Self::Kafka(Box::new(servers))
             }
         })
@@ -208,8 +218,7 @@ impl Cluster {
                 let mode = match batching {
                     BatchMode::Single => kafka::BatchingMode::Single,
                     BatchMode::Batched => kafka::BatchingMode::Batched,
-                    BatchMode::SizedBatches(bytes) => kafka::BatchingMode::MaxBatchBytes(bytes),
-                    BatchMode::UnaryCall => return fail_as_unsupported(),
+                    BatchMode::UnaryCall | BatchMode::SizedBatches(_) => return fail_as_unsupported(),
                 };
                 Sender::Kafka(servers.connect_publisher(stream, mode, tracker).await?)
             }
@@ -243,6 +252,41 @@ impl Cluster {
         }
     }
 
+    /// Waits until the second region has `events` events, and returns the time at which it had them.
+    ///
+    /// # Errors
+    /// Fails if the mirror stops making progress.
+    pub async fn wait_until_mirrored(&self, stream: &str, events: u64) -> Result<Instant, BenchError> {
+        if let Self::Kafka(servers) = self {
+            return servers.broker(1)?.wait_until_stored(stream, events).await;
+        }
+        let (mut last_count, mut last_progress) = (0, Instant::now());
+        loop {
+            let mirrored_count = self.mirrored_event_count(stream).await?;
+            if mirrored_count >= events {
+                return Ok(Instant::now());
+            }
+            if mirrored_count > last_count {
+                (last_count, last_progress) = (mirrored_count, Instant::now());
+            } else if last_progress.elapsed() > DEFAULT_STEP_TIMEOUT {
+                let message = format!("mirroring of {stream} stalled at {mirrored_count} of {events} events");
+                return Err(BenchError::other(message));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Like [`Cluster::verify_convergence`], but never reads the stored bytes, which takes longer than the load did.
+    ///
+    /// # Errors
+    /// Fails if a region has another number of events.
+    pub async fn verify_count(&self, stream: &str, expected_events: u64) -> Result<(), BenchError> {
+        match self {
+            Self::Meridian(cluster) => cluster.verify_count(stream, expected_events).await,
+            Self::JetStream(_) | Self::Kafka(_) => self.verify_convergence(stream, expected_events).await,
+        }
+    }
+
     /// Waits until each region has exactly `events` events, with equal content as far as the system can report it.
     /// Events removed by retention count as present.
     ///
@@ -253,6 +297,16 @@ impl Cluster {
             Self::Meridian(cluster) => cluster.verify(stream, expected_events).await,
             Self::JetStream(servers) => servers.verify_event_count(stream, expected_events).await,
             Self::Kafka(servers) => servers.verify_event_count(stream, expected_events).await,
+        }
+    }
+
+    /// Kills the servers and waits until they have exited. Their data remains.
+    pub async fn kill(self) {
+        let (nodes, started) = (self.nodes(), Instant::now());
+        drop(self);
+        let is_running = |node: &NodeProcess| Path::new(&format!("/proc/{}", node.pid)).exists();
+        while nodes.iter().any(is_running) && started.elapsed() < KILL_TIMEOUT {
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -316,13 +370,10 @@ impl Reader {
 #[cfg(test)]
 mod tests {
     use std::ops::Range;
-    use std::time::Instant;
 
     use meridian_sdk::{Client, ClientOptions, Reason, SdkError, TlsOptions};
-    use tokio::time::sleep;
 
     use super::*;
-    use crate::DEFAULT_STEP_TIMEOUT;
     use crate::latency::Latencies;
     use crate::pace::{EventGenerator, EventStamp};
     use crate::plan::{BenchTimings, SecurityMode};

@@ -8,45 +8,57 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+use rustix::fs::{Advice, fadvise, syncfs};
 
 use crate::error::{BenchError, wrap_io_error};
-use crate::plan::VALUE_BYTES;
+use crate::latency::Latencies;
+use crate::plan::{DiskSpace, VALUE_BYTES};
 use crate::record::CaseOutcome;
 
+/// Bytes that [`warm_up`] should write. In a virtual machine, the first access to each memory page is slow.
+pub const WARM_UP_BYTES: u64 = 3 << 30;
 const BASELINE_FILE_NAME: &str = "file";
 const CHUNK_BYTES: usize = 1 << 20;
 /// Bytes per read and write when copying.
 const COPY_CHUNK_BYTES: usize = 4 << 20;
-/// Size of the file that `measure_appends` fills with zeros and then overwrites repeatedly.
-const APPEND_FILE_BYTES: usize = 256 << 20;
+/// Size of the file that [`measure_writes`] fills with zeros and then overwrites repeatedly.
+const OVERWRITTEN_FILE_BYTES: usize = 256 << 20;
+/// The file size at which a measurement of fresh space ends early.
+const MAX_FRESH_FILE_BYTES: usize = 2 << 30;
 
-/// Measures sequential writes of `block_bytes` bytes over a zero-filled file, with an fdatasync after each.
+/// Measures sequential writes of `block_bytes` bytes by one thread, with an fdatasync after each. The outcome's `ack`
+/// is the latency of one write and its sync.
 ///
 /// # Errors
 /// Fails on an I/O error.
-pub async fn measure_appends(
+pub async fn measure_writes(
     dir: &Path,
     block_bytes: usize,
+    space: DiskSpace,
     duration: Duration,
 ) -> Result<CaseOutcome, BenchError> {
     with_temp_file(dir, move |path| {
-        write_file(path, APPEND_FILE_BYTES as u64, false)?;
+        let is_fresh = space == DiskSpace::Fresh;
+        write_file(path, if is_fresh { 0 } else { OVERWRITTEN_FILE_BYTES as u64 }, false)?;
         let file = OpenOptions::new().write(true).open(path)?;
-        let block = random_bytes(block_bytes);
-        let (started, mut blocks_written) = (Instant::now(), 0_usize);
-        while started.elapsed() < duration {
-            file.write_all_at(&block, (blocks_written * block_bytes % APPEND_FILE_BYTES) as u64)?;
+        let (block, mut latencies) = (random_bytes(block_bytes), Latencies::new());
+        let (started, mut written) = (Instant::now(), 0);
+        while written == 0 || (started.elapsed() < duration && !(is_fresh && written >= MAX_FRESH_FILE_BYTES))
+        {
+            let write_started = Instant::now();
+            let offset = if is_fresh { written } else { written % OVERWRITTEN_FILE_BYTES };
+            file.write_all_at(&block, offset as u64)?;
             file.sync_data()?;
-            blocks_written += 1;
+            latencies.record(write_started.elapsed());
+            written += block_bytes;
         }
-        let rate = blocks_written as f64 / started.elapsed().as_secs_f64();
-        let events = blocks_written as u64;
-        Ok(CaseOutcome { events, rate, bytes: rate * block_bytes as f64, ..CaseOutcome::default() })
+        let bytes = written as f64 / started.elapsed().as_secs_f64();
+        Ok(CaseOutcome { bytes, stored: Some(bytes), ack: latencies.quantiles(), ..CaseOutcome::default() })
     })
     .await
 }
 
-/// Writes a file of `bytes` bytes, drops the page cache and times one sequential read. The read is buffered, because
+/// Writes a file of `bytes` bytes, evicts it from the page cache and times one sequential read. The read is buffered, because
 /// read-ahead is faster than direct I/O on one thread.
 ///
 /// # Errors
@@ -54,24 +66,18 @@ pub async fn measure_appends(
 pub async fn measure_cold_read(dir: &Path, bytes: u64) -> Result<CaseOutcome, BenchError> {
     with_temp_file(dir, move |path| {
         write_file(path, bytes, true)?;
-        let page_cache_note = drop_page_cache();
+        evict_from_page_cache(path)?;
         let mut file = File::open(path)?;
         let (mut buffer, started) = (vec![0; CHUNK_BYTES], Instant::now());
         while file.read(&mut buffer)? > 0 {}
         let elapsed_secs = started.elapsed().as_secs_f64();
         let (bytes, read) = (bytes as f64 / elapsed_secs, Some(bytes));
-        Ok(CaseOutcome {
-            bytes,
-            seconds: Some(elapsed_secs),
-            read,
-            note: page_cache_note,
-            ..CaseOutcome::default()
-        })
+        Ok(CaseOutcome { bytes, seconds: Some(elapsed_secs), read, ..CaseOutcome::default() })
     })
     .await
 }
 
-/// Measures how fast the disk copies a file of `bytes` bytes, starting with an empty page cache. The copy overwrites a
+/// Measures how fast the disk copies a file of `bytes` bytes, which is not in the page cache. The copy overwrites a
 /// zero-filled file. One thread reads ahead while another writes and syncs.
 ///
 /// # Errors
@@ -81,7 +87,7 @@ pub async fn measure_copy(dir: &Path, bytes: u64) -> Result<CaseOutcome, BenchEr
         let copy_path = path.with_extension("copy");
         write_file(path, bytes, true)?;
         write_file(&copy_path, bytes, false)?;
-        let page_cache_note = drop_page_cache();
+        evict_from_page_cache(path)?;
         let started = Instant::now();
         let (sender, receiver) = std::sync::mpsc::sync_channel::<Vec<u8>>(2);
         let mut source_file = File::open(path)?;
@@ -109,19 +115,33 @@ pub async fn measure_copy(dir: &Path, bytes: u64) -> Result<CaseOutcome, BenchEr
             events,
             rate: events_per_sec,
             bytes: bytes as f64 / elapsed_secs,
-            note: page_cache_note,
             ..CaseOutcome::default()
         })
     })
     .await
 }
 
-/// Drops the page cache, which requires root. Returns a note for the report if that fails.
-pub fn drop_page_cache() -> Option<String> {
-    let result = std::process::Command::new("sync")
-        .status()
-        .and_then(|_| std::fs::write("/proc/sys/vm/drop_caches", "1"));
-    result.is_err().then(|| "read from the page cache: the system was not told to forget it".to_owned())
+/// Removes a file, or all files under a directory, from the page cache.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub fn evict_from_page_cache(path: &Path) -> std::io::Result<()> {
+    if path.is_dir() {
+        return std::fs::read_dir(path)?.try_for_each(|entry| evict_from_page_cache(&entry?.path()));
+    }
+    let file = File::open(path)?;
+    file.sync_all()?;
+    Ok(fadvise(&file, 0, None, Advice::DontNeed)?)
+}
+
+/// Writes out the dirty pages of the file system that holds `dir`, so that they do not compete with later syncs.
+///
+/// # Errors
+/// Fails on an I/O error.
+pub async fn sync_file_system(dir: &Path) -> Result<(), BenchError> {
+    let dir = File::open(dir).map_err(wrap_io_error(format!("open {}", dir.display())))?;
+    let result = tokio::task::spawn_blocking(move || syncfs(dir)).await?;
+    result.map_err(|error| wrap_io_error("write out the page cache")(error.into()))
 }
 
 /// Writes and deletes a large file, so that the first system measured does not get a colder page cache than the others.
@@ -169,8 +189,11 @@ mod tests {
     #[tokio::test]
     async fn measures_disk_and_cleans_up() {
         let dir = tempfile::tempdir().unwrap();
-        let append_outcome = measure_appends(dir.path(), 1 << 16, Duration::from_millis(20)).await.unwrap();
-        assert!(append_outcome.bytes > 0.0 && append_outcome.events > 0);
+        for space in [DiskSpace::Overwritten, DiskSpace::Fresh] {
+            let outcome =
+                measure_writes(dir.path(), 1 << 16, space, Duration::from_millis(20)).await.unwrap();
+            assert!(outcome.bytes > 0.0 && outcome.ack.is_some());
+        }
         let read_outcome = measure_cold_read(dir.path(), 8 << 20).await.unwrap();
         assert_eq!(read_outcome.read, Some(8 << 20));
         let copy_outcome = measure_copy(dir.path(), 8 << 20).await.unwrap();

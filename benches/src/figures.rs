@@ -52,19 +52,9 @@ pub struct Figure {
 impl Figure {
     fn into_cells(self) -> Vec<String> {
         let value_text = format!("{:.3}", self.checked_value);
-        let (value_text, bound) = match self.target_bound {
-            None => (value_text, String::new()),
-            Some(bound) => {
-                let (TargetBound::AtLeast(limit)
-                | TargetBound::AtMost(limit)
-                | TargetBound::MaxAboveBaseline(limit)) = bound;
-                let bound_symbol = if matches!(bound, TargetBound::AtLeast(_)) { "≥" } else { "≤" };
-                (
-                    if bound.is_met(self.checked_value) { value_text } else { format!("**{value_text}**") },
-                    format!("{bound_symbol} {limit}"),
-                )
-            }
-        };
+        let is_missed = self.target_bound.is_some_and(|bound| !bound.is_met(self.checked_value));
+        let value_text = if is_missed { format!("**{value_text}**") } else { value_text };
+        let bound = self.target_bound.map(|bound| bound.to_string()).unwrap_or_default();
         vec![self.label, self.measured_text, self.baseline_text, value_text, bound]
     }
 }

@@ -16,9 +16,10 @@ use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::{AckTracker, PublishStats};
 use crate::cluster::Sender;
 use crate::error::BenchError;
+use crate::flights;
 use crate::latency::Latencies;
 use crate::pace::{EventGenerator, EventStamp, SendSchedule};
-use crate::plan::{BenchTimings, PublishLoad};
+use crate::plan::{BenchTimings, PublishLoad, Values};
 
 /// Nice value of the open-loop sender thread, which would fall behind on a fully loaded machine. It has no effect if
 /// the user may not raise priorities.
@@ -34,6 +35,7 @@ pub async fn publish(
     timings: BenchTimings,
     tracker: Arc<AckTracker>,
 ) -> Result<PublishStats, BenchError> {
+    let _cancel_on_drop = CancelOnDrop(&tracker);
     let handle = Handle::current();
     let sender_tracker = Arc::clone(&tracker);
     // Use a dedicated thread: the runtime's timers are too coarse for due times, and other tasks must not delay the
@@ -64,6 +66,15 @@ pub async fn publish(
     }
 }
 
+/// Stops the sender thread if the load's future is dropped.
+struct CancelOnDrop<'a>(&'a AckTracker);
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.record_failure(BenchError::other("the load has ended"));
+    }
+}
+
 /// Timing statistics collected by the sender.
 struct SendStats {
     send_delay: Latencies,
@@ -77,11 +88,15 @@ async fn send_all(
     tracker: &AckTracker,
 ) -> Result<SendStats, BenchError> {
     let events = EventGenerator::new(load.value_bytes);
+    let real_values = match load.values {
+        Values::Random => None,
+        Values::Flights => Some(flights::load()?),
+    };
     let send_schedule = load.target_rate.map(SendSchedule::new);
     let clock = tracker.clock();
     let load_end = timings.warm_up_period + timings.measured_period;
     let mut stats = SendStats { send_delay: Latencies::new(), last_sent_at: Duration::ZERO };
-    for index in 0.. {
+    for index in 0..load.event_limit {
         let due_time = match send_schedule {
             Some(send_schedule) => {
                 let due_time = send_schedule.due_time(index);
@@ -103,7 +118,11 @@ async fn send_all(
                 stats.send_delay.record(stats.last_sent_at.saturating_sub(due_time));
             }
         }
-        sender.send(events.key(index), events.value(EventStamp { index, due_time }), due_time).await?;
+        let value = match real_values {
+            Some(values) => values[index as usize % values.len()].clone(),
+            None => events.value(EventStamp { index, due_time }),
+        };
+        sender.send(events.key(index), value, due_time).await?;
     }
     Ok(stats)
 }

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::process::Command;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// The environment of a benchmark run.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MachineInfo {
     /// Model name from /proc/cpuinfo.
     pub cpu: String,
@@ -71,12 +71,7 @@ fn describe_git_commit() -> String {
     let Some(commit) = first_output_line("git", &["rev-parse", "--short=12", "HEAD"]) else {
         return UNKNOWN_VALUE_TEXT.to_owned();
     };
-    // Ignore changes to the files that this program generates.
-    let generated_paths = ["RESULTS.md", "pictures"];
-    let exclude_pathspecs = generated_paths.map(|name| format!(":(top,exclude)benches/{name}"));
-    let mut status_args = vec!["status", "--porcelain", "--untracked-files=no", "--", ":/"];
-    status_args.extend(exclude_pathspecs.iter().map(String::as_str));
-    match first_output_line("git", &status_args) {
+    match first_output_line("git", &["status", "--porcelain", "--untracked-files=no"]) {
         Some(first_change) if first_change.is_empty() => commit,
         Some(_) => format!("{commit}, with uncommitted changes"),
         None => format!("{commit}, with uncommitted changes or not"),

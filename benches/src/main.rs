@@ -1,6 +1,6 @@
 //! Benchmarks Meridian against NATS JetStream and Kafka on the same machine with the same workloads.
 //!
-//! Writes JSON records, a Markdown report and charts. A run in which an event was lost, duplicated or differs between
+//! Writes a Markdown report, charts and JSON records. A trial in which an event was lost, duplicated or differs between
 //! regions produces no result.
 
 mod ack_tracker;
@@ -9,11 +9,11 @@ mod cluster;
 mod disk_baseline;
 mod error;
 mod figures;
+mod flights;
 mod groups;
 mod jetstream;
 mod kafka;
 mod latency;
-mod limits;
 mod links;
 mod listener;
 mod load;
@@ -36,35 +36,38 @@ mod site;
 mod soak;
 mod text;
 mod tools;
+mod trial;
 mod usage;
 mod wan;
 mod warm;
+mod warm_kafka;
 
-use std::path::PathBuf;
-use std::process::ExitCode;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use clap::Parser;
+use nix::sys::wait::{WaitPidFlag, waitpid};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::error::{BenchError, wrap_io_error};
 use crate::plan::{BenchTimings, Benchmark};
+use crate::record::RunResults;
 
 /// Timeout for benchmark steps that normally take a few seconds, such as starting a server.
 const DEFAULT_STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time to wait for blocking threads at exit.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time to wait for killed servers at exit.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Measures Meridian beside NATS JetStream and Kafka with MirrorMaker 2.
+/// Compares Meridian with NATS JetStream and Apache Kafka.
 ///
-/// Starts and stops all servers itself, on loopback or in network namespaces. Without options, it takes a few
-/// minutes and writes benches/RESULTS.md. With --full, it takes hours and resumes after an interruption.
+/// Starts and stops all servers itself, on loopback or in network namespaces. Without options, it takes under 15
+/// minutes on two cores and writes benches/RESULTS.md.
 #[derive(Debug, Parser)]
 struct Args {
-    /// Runs every benchmark (row of the report), with longer measurements.
+    /// Also runs the benchmarks that `make bench` leaves out.
     #[arg(long)]
     full: bool,
-    /// Runs each case once, briefly, as a smoke test, without updating RESULTS.md.
+    /// Runs each case once, briefly, without warming up Kafka and without updating RESULTS.md.
     #[arg(long, conflicts_with = "full")]
     quick: bool,
     /// Runs only this benchmark (a row of the report). Can be repeated.
@@ -76,8 +79,18 @@ struct Args {
     /// Overrides the number of turns (repetitions of each case).
     #[arg(long, value_name = "N")]
     turns: Option<usize>,
-    /// The file that stores the benchmark results. Cases that the file already has for this commit are skipped.
-    /// Defaults to a new file, or to `$MERIDIAN_BUILD/bench.jsonl` with --full.
+    /// Overrides the time for which each load is measured.
+    #[arg(long, value_name = "SECONDS", value_parser = parse_positive)]
+    seconds: Option<f64>,
+    /// The disk space that the run may use, which must be free. A load ends early rather than exceed it.
+    #[arg(long, value_name = "GB", default_value = "15", value_parser = parse_positive)]
+    disk_gb: f64,
+    /// Measures nothing, and replaces the figures of the benchmarks page and the README with those of an earlier run.
+    /// FILE defaults to benches/RESULTS.json.
+    #[arg(long, value_name = "FILE", exclusive = true)]
+    publish: Option<Option<PathBuf>>,
+    /// A file to which each trial is appended. Successful trials that it has for this commit are not repeated.
+    /// Defaults to `$MERIDIAN_BUILD/bench.jsonl` with --full.
     #[arg(long, value_name = "FILE")]
     records: Option<PathBuf>,
     /// The path of the report. Records and charts are written next to it.
@@ -87,7 +100,7 @@ struct Args {
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
     /// Runs the retention suite instead of the standard benchmarks, to compare the cost of retention with the raw
-    /// disk's performance. Its cases are turnover, settling, mirror, idle and start.
+    /// disk's performance. Its cases are turnover, settling, mirror and idle.
     /// A PART below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["full", "quick", "case", "turns", "records"])]
     retention: Option<f64>,
@@ -101,7 +114,7 @@ struct Args {
     /// A PART below 1 runs only that fraction of the workload.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["groups", "retention", "full", "quick", "case", "turns", "records"])]
     queues: Option<f64>,
-    /// Runs the Kafka listener suite instead of the rows: connections, librdkafka, latency, tools. Compares one
+    /// Runs the Kafka listener suite instead of the rows: connections, latency, tools. Compares one
     /// node with one Kafka broker, using Kafka clients.
     /// PART below 1 scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
@@ -124,6 +137,11 @@ struct Args {
     list: bool,
 }
 
+fn parse_positive(text: &str) -> Result<f64, String> {
+    let number = text.parse().ok().filter(|number: &f64| *number > 0.0 && *number <= 1e6);
+    number.ok_or_else(|| "expected a positive number of at most 1000000".to_owned())
+}
+
 impl Args {
     fn selected_rows(&self) -> Result<Vec<Benchmark>, BenchError> {
         let mut benchmarks = rows::all_benchmarks();
@@ -133,7 +151,7 @@ impl Args {
             return Err(BenchError::other(message));
         }
         let is_selected = |row: &Benchmark| match self.only.is_empty() {
-            true => row.in_short_run || self.full,
+            true => row.time_budget.is_some() || self.full,
             false => self.only.iter().any(|name| name == row.name),
         };
         benchmarks.retain(is_selected);
@@ -148,12 +166,12 @@ impl Args {
     }
 
     fn timings(&self) -> BenchTimings {
-        let timings = match (self.full, self.quick) {
-            (true, _) => BenchTimings::FULL,
-            (false, true) => BenchTimings::QUICK,
-            (false, false) => BenchTimings::SHORT,
-        };
-        BenchTimings { repetitions: self.turns.unwrap_or(timings.repetitions), ..timings }
+        let timings = if self.quick { BenchTimings::QUICK } else { BenchTimings::SHORT };
+        BenchTimings {
+            repetitions: self.turns.unwrap_or(timings.repetitions),
+            measured_period: self.seconds.map_or(timings.measured_period, Duration::from_secs_f64),
+            ..timings
+        }
     }
 
     /// Returns the path of the report, or `None` to print it to stdout.
@@ -162,7 +180,7 @@ impl Args {
         self.out.clone().or_else(|| is_full_run.then(|| tools::crate_dir().join("RESULTS.md")))
     }
 
-    /// Returns the path of the records file, or `None` to use the data directory.
+    /// Returns the path of the records file, if there is one.
     fn records_path(&self) -> Option<PathBuf> {
         let default_records_path =
             || std::env::var_os("MERIDIAN_BUILD").map(|build| PathBuf::from(build).join("bench.jsonl"));
@@ -170,44 +188,91 @@ impl Args {
     }
 }
 
-fn main() -> std::io::Result<ExitCode> {
+fn main() -> std::io::Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
-    let exit_code = runtime.block_on(async_main());
-    // Limit the wait, because a publisher on a blocking thread would wait forever for servers that have stopped.
-    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
-    Ok(exit_code)
+    let exit_code = runtime.block_on(Box::pin(async_main(Args::parse()))).unwrap_or_else(|error| {
+        eprintln!("error: {error}");
+        1
+    });
+    // Exit with the runtime still running. Shutting it down would panic the threads that wait on its timers.
+    std::process::exit(exit_code)
 }
 
-async fn async_main() -> ExitCode {
-    let args = Args::parse();
+/// Returns the exit code.
+async fn async_main(args: Args) -> Result<i32, BenchError> {
     if args.list {
         for row in rows::all_benchmarks() {
             let cases: Vec<_> = row.cases.iter().map(|case| case.name.as_str()).collect();
             println!("{:17} {}\n{:17}   {}", row.name, row.title, "", cases.join(", "));
         }
-        return ExitCode::SUCCESS;
+        return Ok(0);
     }
-    let dir = args.data.clone();
-    let dir = dir.unwrap_or_else(|| PathBuf::from(format!("data/bench-{}", std::process::id())));
+    if let Some(path) = &args.publish {
+        let path = path.clone().unwrap_or_else(|| tools::crate_dir().join("RESULTS.json"));
+        return results::publish(&path, &tools::crate_dir().join("..")).map(|()| 0);
+    }
+    let mut sigterm = signal(SignalKind::terminate()).map_err(wrap_io_error("listen for SIGTERM"))?;
+    let mut sigint = signal(SignalKind::interrupt()).map_err(wrap_io_error("listen for SIGINT"))?;
+    let default_dir = || PathBuf::from(format!("data/bench-{}", std::process::id()));
+    let dir = create_empty_dir(&args.data.clone().unwrap_or_else(default_dir))?;
+    let mut run_results = None;
+    // Dropping the `run` future kills its servers.
     let outcome = tokio::select! {
-        outcome = run(&args, dir.clone()) => outcome,
-        // Dropping the `run` future kills its servers.
-        error = shutdown_signal() => Err(error),
+        biased;
+        _ = sigterm.recv() => Ok(128 + SignalKind::terminate().as_raw_value()),
+        _ = sigint.recv() => Ok(128 + SignalKind::interrupt().as_raw_value()),
+        outcome = Box::pin(run(&args, dir.clone(), &mut run_results)) => outcome.map(|()| 0),
     };
-    match outcome {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("error: {error}");
-            eprintln!("server data and logs may remain in {}", dir.display());
-            ExitCode::FAILURE
+    wait_for_children();
+    if outcome.is_ok() {
+        let _ = std::fs::remove_dir_all(&dir);
+    } else if std::fs::remove_dir(&dir).is_err() {
+        eprintln!("server data and logs remain in {}", dir.display());
+    }
+    let Some(run_results) = run_results else { return outcome };
+    match args.output_path() {
+        // Keep the previous report if this run has nothing to replace it with.
+        _ if run_results.records.is_empty() => {}
+        Some(path) => {
+            results::write_report(&run_results, &path)?;
+            eprintln!("written to {}", path.display());
         }
+        None => print!("{}", results::Report::new(&run_results).render(None)),
+    }
+    let failures = run_results.records.iter().filter(|record| record.result.is_err()).count();
+    match outcome? {
+        0 if failures > 0 => Err(BenchError::other(format!("{failures} trials failed: see FAILED above"))),
+        exit_code => Ok(exit_code),
     }
 }
 
-async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
-    if let Some(scale) =
-        args.retention.or(args.groups).or(args.queues).or(args.kafka).or(args.billing).or(args.links).or(args.soak)
+/// Creates the data directory, and returns its absolute path. It must be empty, because it is removed at the end.
+fn create_empty_dir(dir: &Path) -> Result<PathBuf, BenchError> {
+    std::fs::create_dir_all(dir).map_err(wrap_io_error(format!("create the directory {}", dir.display())))?;
+    if std::fs::read_dir(dir).map_err(wrap_io_error("read the data directory"))?.next().is_some() {
+        return Err(BenchError::other(format!("{} is not empty: name a new directory", dir.display())));
+    }
+    dir.canonicalize().map_err(wrap_io_error("find the data directory"))
+}
+
+/// Waits until the killed servers have exited, so that none of them creates a file while its directory is removed.
+fn wait_for_children() {
+    let started = Instant::now();
+    // `waitpid` fails once no child is left.
+    while waitpid(None, Some(WaitPidFlag::WNOHANG)).is_ok() && started.elapsed() < SHUTDOWN_TIMEOUT {
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
+async fn run(args: &Args, dir: PathBuf, run_results: &mut Option<RunResults>) -> Result<(), BenchError> {
+    if let Some(scale) = args
+        .retention
+        .or(args.groups)
+        .or(args.queues)
+        .or(args.kafka)
+        .or(args.billing)
+        .or(args.links)
+        .or(args.soak)
     {
         let report = match (args.groups, args.queues, args.kafka) {
             (Some(_), ..) => groups::measure(scale, &args.only, dir).await?,
@@ -227,41 +292,18 @@ async fn run(args: &Args, dir: PathBuf) -> Result<bool, BenchError> {
             }
             None => print!("{report}"),
         }
-        return Ok(true);
+        return Ok(());
     }
     let plan = run::RunPlan {
         benchmarks: args.selected_rows()?,
         timings: args.timings(),
+        keeps_time_budgets: args.only.is_empty() && args.turns.is_none() && !args.full,
+        is_quick: args.quick,
+        disk_bytes: (args.disk_gb * 1e9) as u64,
         dir,
         records_path: args.records_path(),
     };
-    let run = plan.run().await?;
-    let report = run.render_report();
-    match args.output_path() {
-        Some(path) => {
-            std::fs::write(&path, report).map_err(wrap_io_error(format!("write {}", path.display())))?;
-            run.write_artifacts(&path)?;
-            eprintln!("written to {}", path.display());
-        }
-        None => print!("{report}"),
-    }
-    for failure in run.failures() {
-        eprintln!("failed: {failure}");
-    }
-    Ok(run.failures().is_empty())
-}
-
-/// Waits for Ctrl-C or SIGTERM.
-async fn shutdown_signal() -> BenchError {
-    let mut sigterm = match signal(SignalKind::terminate()) {
-        Ok(sigterm) => sigterm,
-        Err(error) => return wrap_io_error("listen for SIGTERM")(error),
-    };
-    tokio::select! {
-        _ = sigterm.recv() => {}
-        _ = tokio::signal::ctrl_c() => {}
-    }
-    BenchError::other("interrupted by a signal")
+    plan.run(run_results).await
 }
 
 #[cfg(test)]
@@ -278,6 +320,13 @@ mod tests {
         assert_eq!(parse_args(&["--quick"]).output_path(), None);
         assert_eq!(parse_args(&["--only", "lag-5000"]).output_path(), None);
         assert_eq!(parse_args(&["--quick", "--out", "page"]).output_path(), Some("page".into()));
+    }
+
+    #[test]
+    fn refuses_data_directory_with_other_files() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(create_empty_dir(&dir.path().join("new")).is_ok());
+        assert!(create_empty_dir(dir.path()).is_err());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Runs one benchmark case, from starting the servers to verifying that the regions agree.
+//! Runs loads against running servers, and measures them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,16 +13,11 @@ use crate::ack_tracker::{AckTracker, PublishStats};
 use crate::cluster::Cluster;
 use crate::error::BenchError;
 use crate::load;
-use crate::plan::{
-    BatchMode, BenchTimings, Case, MAX_IN_FLIGHT_EVENTS, Preload, PublishLoad, Topology, VALUE_BYTES,
-    Workload,
-};
+use crate::plan::{BatchMode, BenchTimings, MAX_IN_FLIGHT_EVENTS, PublishLoad, Topology, VALUE_BYTES};
 use crate::read::{self, ReadStats};
 use crate::record::CaseOutcome;
-use crate::site::Site;
 use crate::tools::Binaries;
-use crate::usage::{CpuSnapshot, ResourceUsage, reset_peak_rss};
-use crate::wan::Wan;
+use crate::usage::{CpuSnapshot, DiskSnapshot, ResourceUsage, announce_phase};
 use crate::warm::{self, WarmUp};
 
 /// A result is invalid if the sender's p99 delay exceeds this.
@@ -32,12 +27,6 @@ const MIN_TARGET_RATE_FRACTION: f64 = 0.99;
 /// If the hypervisor takes at least this much CPU time (steal time, in cores), the report names the hypervisor as the
 /// cause when the load generator falls behind schedule.
 const STOLEN_CORES_THRESHOLD: f64 = 0.05;
-/// The stream that receives the measured load.
-const MEASURED_STREAM: &str = "measured";
-const WARM_UP_STREAM: &str = "warming";
-/// The stream that holds preloaded data.
-const PRELOAD_STREAM: &str = "before";
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long CPU use is sampled to decide whether the servers are idle (below `IDLE_CPU_FRACTION` of a core).
 const IDLE_SAMPLE_DURATION: Duration = Duration::from_secs(2);
 const IDLE_CPU_FRACTION: f64 = 0.05;
@@ -53,95 +42,6 @@ pub struct BenchRunner<'a> {
 }
 
 impl BenchRunner<'_> {
-    /// Measures a case.
-    ///
-    /// # Errors
-    /// Fails if the case produced no usable result.
-    pub async fn measure(&self, case: &Case) -> Result<CaseOutcome, BenchError> {
-        let outcome = match case.topology {
-            Topology::Wan(link) => tokio::task::block_in_place(|| {
-                let wan = Wan::create(link)?;
-                wan.run(|| self.measure_at(case, &wan.sites))
-            }),
-            Topology::SingleNode | Topology::ThreeNodes | Topology::TwoRegions => {
-                self.measure_at(case, &crate::site::loopback_sites(case.topology)).await
-            }
-        };
-        // Remove any data that a failed case left behind.
-        let _ = std::fs::remove_dir_all(self.dir);
-        outcome
-    }
-
-    async fn measure_at(&self, case: &Case, sites: &[Site]) -> Result<CaseOutcome, BenchError> {
-        match case.workload {
-            Workload::Append(bytes) => {
-                crate::disk_baseline::measure_appends(self.dir, bytes, self.timings.measured_period).await
-            }
-            Workload::ReadFile(bytes) => crate::disk_baseline::measure_cold_read(self.dir, bytes).await,
-            Workload::CopyFile(bytes) => crate::disk_baseline::measure_copy(self.dir, bytes).await,
-            Workload::Recover(bytes) => crate::recovery::measure_recovery(self, bytes).await,
-            Workload::CatchUp(events) => {
-                let cluster = self.start(case, sites).await?;
-                let outcome = self.measure_catch_up(&cluster, events).await?;
-                cluster.shutdown().await?;
-                Ok(outcome)
-            }
-            Workload::Publish(load) => {
-                let cluster = self.start(case, sites).await?;
-                let warm_up_time = self.warm_up(&cluster, case.topology, load).await?;
-                self.preload(&cluster, load.preload).await?;
-                cluster.create_stream(MEASURED_STREAM).await?;
-                if case.topology.has_mirror() {
-                    cluster.start_mirroring(MEASURED_STREAM).await?;
-                }
-                let outcome =
-                    self.measure_publish(&cluster, case.topology, load, (MEASURED_STREAM, 0)).await?;
-                cluster.verify_convergence(MEASURED_STREAM, outcome.events).await?;
-                let io_mode = cluster.io_mode();
-                cluster.shutdown().await?;
-                Ok(CaseOutcome { warmed: Some(warm_up_time.as_secs_f64()), way: io_mode, ..outcome })
-            }
-        }
-    }
-
-    /// Starts a case's servers.
-    ///
-    /// # Errors
-    /// Fails if a server does not start.
-    pub async fn start(&self, case: &Case, sites: &[Site]) -> Result<Cluster, BenchError> {
-        Cluster::start(case.system, case.topology, sites, self.binaries, self.dir.to_path_buf()).await
-    }
-
-    /// Runs the load at full speed on a separate stream until the rate stops rising. Returns the duration of the
-    /// warm-up.
-    async fn warm_up(
-        &self,
-        cluster: &Cluster,
-        topology: Topology,
-        load: PublishLoad,
-    ) -> Result<Duration, BenchError> {
-        cluster.create_stream(WARM_UP_STREAM).await?;
-        if topology.has_mirror() {
-            cluster.start_mirroring(WARM_UP_STREAM).await?;
-        }
-        // Limit in-flight events, because some clients and servers cannot cope with unbounded single-event messages.
-        let in_flight_limit =
-            matches!(load.batching, BatchMode::Single | BatchMode::UnaryCall).then_some(MAX_IN_FLIGHT_EVENTS);
-        let load = PublishLoad {
-            target_rate: None,
-            reader_count: 0,
-            max_in_flight: load.max_in_flight.or(in_flight_limit),
-            max_events: None,
-            ..load
-        };
-        let started = Instant::now();
-        self.publish_until_warm(cluster, topology, load, (WARM_UP_STREAM, 0)).await?;
-        let elapsed = started.elapsed();
-        self.wait_until_idle(cluster).await?;
-        reset_peak_rss(&cluster.nodes())?;
-        Ok(elapsed)
-    }
-
     /// Repeats the load until the rate stops rising. Returns the stream's total event count and the last rate in events
     /// per second.
     ///
@@ -184,27 +84,9 @@ impl BenchRunner<'_> {
         };
         let sent_events = self.send_load(cluster, stream, load, timings).await?.total_acked;
         if topology.has_mirror() {
-            self.wait_until_mirrored(cluster, stream, prior_events + sent_events).await?;
+            cluster.wait_until_mirrored(stream, prior_events + sent_events).await?;
         }
         Ok(sent_events)
-    }
-
-    /// Creates the streams or data that must exist before the load starts.
-    async fn preload(&self, cluster: &Cluster, preload: Preload) -> Result<(), BenchError> {
-        match preload {
-            Preload::Nothing => return Ok(()),
-            Preload::Streams(streams) => {
-                let Cluster::Meridian(meridian) = cluster else {
-                    return Err(BenchError::other("only Meridian is measured beside idle streams"));
-                };
-                meridian.create_idle_streams(streams, None).await?;
-            }
-            Preload::Bytes(bytes) => {
-                cluster.create_stream(PRELOAD_STREAM).await?;
-                self.fill_stream(cluster, PRELOAD_STREAM, bytes / VALUE_BYTES as u64).await?;
-            }
-        }
-        self.wait_until_idle(cluster).await
     }
 
     /// Waits until the servers have finished their background work, so that it is not measured.
@@ -289,7 +171,9 @@ impl BenchRunner<'_> {
         let nodes = cluster.nodes();
         let tracker = Arc::new(AckTracker::new(self.timings, load.max_in_flight));
         let sender = cluster.connect_sender(stream, load.batching, Arc::clone(&tracker)).await?;
-        let cpu_before = CpuSnapshot::capture(&nodes)?;
+        announce_phase("publish", &nodes);
+        let (cpu_before, disk_before) =
+            (CpuSnapshot::capture(&nodes)?, DiskSnapshot::capture(self.run_dir()));
         let _ = clock_tx.send(Some(tracker.clock()));
         let publish_stats = load::publish(sender, load, self.timings, Arc::clone(&tracker)).await?;
         let _ = total_tx.send(Some(publish_stats.total_acked));
@@ -304,30 +188,45 @@ impl BenchRunner<'_> {
             });
         }
         let mirrored_events_per_sec = if topology.has_mirror() {
-            self.wait_until_mirrored(cluster, stream, prior_events + publish_stats.total_acked).await?;
-            Some(publish_stats.total_acked as f64 / tracker.clock().now().as_secs_f64())
+            let mirrored_at =
+                cluster.wait_until_mirrored(stream, prior_events + publish_stats.total_acked).await?;
+            // Count from the first ack, because librdkafka may need half a second to obtain its producer ID.
+            let elapsed =
+                tracker.clock().now().saturating_sub(mirrored_at.elapsed() + publish_stats.first_ack_time);
+            Some(publish_stats.total_acked as f64 / elapsed.as_secs_f64().max(0.001))
         } else {
             None
         };
         let usage = cpu_before.usage(&nodes)?;
+        let disk = disk_before.and_then(|before| before.write_rate(self.run_dir()));
+        announce_phase("end", &[]);
         let outcome =
             build_outcome(&self.timings, topology, load, &publish_stats, merged_read_stats.as_ref(), usage);
-        Ok(CaseOutcome { mirrored: mirrored_events_per_sec, ..outcome })
+        let outcome = CaseOutcome { mirrored: mirrored_events_per_sec, disk, ..outcome };
+        let stored_bytes_per_event = (load.value_bytes * topology.node_count()) as f64;
+        Ok(CaseOutcome { stored: Some(outcome.sustained_rate() * stored_bytes_per_event), ..outcome })
     }
 
     /// Builds a backlog while mirroring is paused, then measures how fast the second region catches up.
-    async fn measure_catch_up(&self, cluster: &Cluster, events: u64) -> Result<CaseOutcome, BenchError> {
-        cluster.create_stream(MEASURED_STREAM).await?;
+    ///
+    /// # Errors
+    /// Fails if events are not acknowledged or not mirrored.
+    pub async fn measure_catch_up(
+        &self,
+        cluster: &Cluster,
+        stream: &str,
+        events: u64,
+    ) -> Result<CaseOutcome, BenchError> {
         cluster.pause_mirroring()?;
-        self.fill_stream(cluster, MEASURED_STREAM, events).await?;
+        self.fill_stream(cluster, stream, events).await?;
         let nodes = cluster.nodes();
+        announce_phase("catch-up", &nodes);
         let cpu_before = CpuSnapshot::capture(&nodes)?;
         let started = Instant::now();
-        let already_mirrored_events = cluster.resume_mirroring(MEASURED_STREAM).await?;
-        self.wait_until_mirrored(cluster, MEASURED_STREAM, events).await?;
-        let elapsed_secs = started.elapsed().as_secs_f64();
+        let already_mirrored_events = cluster.resume_mirroring(stream).await?;
+        let elapsed_secs = (cluster.wait_until_mirrored(stream, events).await? - started).as_secs_f64();
         let usage = cpu_before.usage(&nodes)?;
-        cluster.verify_convergence(MEASURED_STREAM, events).await?;
+        announce_phase("end", &[]);
         let events_per_sec = (events - already_mirrored_events) as f64 / elapsed_secs;
         Ok(CaseOutcome {
             events,
@@ -339,27 +238,9 @@ impl BenchRunner<'_> {
         })
     }
 
-    async fn wait_until_mirrored(
-        &self,
-        cluster: &Cluster,
-        stream: &str,
-        events: u64,
-    ) -> Result<(), BenchError> {
-        let (mut last_count, mut last_progress) = (0, Instant::now());
-        loop {
-            let mirrored_count = cluster.mirrored_event_count(stream).await?;
-            if mirrored_count >= events {
-                return Ok(());
-            }
-            if mirrored_count > last_count {
-                (last_count, last_progress) = (mirrored_count, Instant::now());
-            } else if last_progress.elapsed() > DEFAULT_STEP_TIMEOUT {
-                let message =
-                    format!("the second region holds {mirrored_count} events of {events}, and gets no more");
-                return Err(BenchError::other(message));
-            }
-            sleep(POLL_INTERVAL).await;
-        }
+    /// Returns the directory of the whole run, which exists even when no server is running.
+    pub fn run_dir(&self) -> &Path {
+        self.dir.parent().unwrap_or(self.dir)
     }
 }
 
@@ -376,7 +257,14 @@ pub fn build_outcome(
         let ideal_send_secs = publish_stats.total_acked.saturating_sub(1) as f64 / target_rate as f64;
         (ideal_send_secs / publish_stats.last_sent_at.as_secs_f64().max(ideal_send_secs)).min(1.0)
     });
-    let acks_per_sec = publish_stats.measured_acks as f64 / timings.measured_period.as_secs_f64();
+    let ended_early = publish_stats.total_acked >= load.event_limit;
+    let measured_period = match ended_early {
+        true => {
+            publish_stats.last_ack_time.saturating_sub(timings.warm_up_period).min(timings.measured_period)
+        }
+        false => timings.measured_period,
+    };
+    let acks_per_sec = publish_stats.measured_acks as f64 / measured_period.as_secs_f64().max(0.001);
     let lag = read_stats.and_then(|read_stats| read_stats.delivery_latencies.quantiles());
     let send_delay = publish_stats.send_delay.quantiles();
     let one_way_micros = u64::try_from(topology.one_way_delay().as_micros()).unwrap_or(u64::MAX);
@@ -395,6 +283,7 @@ pub fn build_outcome(
             send_delay.as_ref().map(|send_delay| send_delay.p99),
             usage.stolen,
         ),
+        note: ended_early.then(|| format!("reached --disk-gb after {measured_period:.1?} of measurement")),
         late: send_delay,
         held: achieved_rate_fraction,
         usage,
@@ -437,18 +326,34 @@ mod tests {
     }
 
     #[test]
+    fn load_that_ends_early_is_timed_until_its_last_ack() {
+        let timings = BenchTimings::SHORT;
+        let tracker = AckTracker::new(timings, None);
+        for ack_ms in [0, 250, 500] {
+            tracker.record_ack_at(Duration::ZERO, timings.warm_up_period + Duration::from_millis(ack_ms));
+        }
+        let stats = tracker.finish(Latencies::new(), Duration::ZERO).unwrap();
+        let load = PublishLoad { event_limit: 3, ..PublishLoad::at_full_speed(BatchMode::Batched, None) };
+        let outcome =
+            build_outcome(&timings, Topology::SingleNode, load, &stats, None, ResourceUsage::default());
+        assert!((outcome.rate - 6.0).abs() < 1e-9 && outcome.note.is_some(), "{outcome:?}");
+    }
+
+    #[test]
     fn rate_is_sustained_if_last_event_is_on_time() {
         let make_outcome = |last_sent| {
             let publish_stats = PublishStats {
                 total_acked: 1201,
                 measured_acks: 1000,
                 ack_latency: Latencies::new(),
+                first_ack_time: Duration::ZERO,
                 last_ack_time: Duration::ZERO,
                 send_delay: Latencies::new(),
                 last_sent_at: Duration::from_secs(last_sent),
             };
             let (load, usage) = (PublishLoad::paced(100), ResourceUsage::default());
-            build_outcome(&BenchTimings::FULL, Topology::TwoRegions, load, &publish_stats, None, usage)
+            let timings = BenchTimings { measured_period: Duration::from_secs(10), ..BenchTimings::SHORT };
+            build_outcome(&timings, Topology::TwoRegions, load, &publish_stats, None, usage)
         };
         assert!(
             (make_outcome(12).held.unwrap() - 1.0).abs() < 1e-9

@@ -19,7 +19,7 @@ pub enum SystemUnderTest {
     Meridian(SecurityMode),
     /// NATS JetStream.
     JetStream(JetStreamSyncMode),
-    /// Apache Kafka with MirrorMaker 2.
+    /// Apache Kafka, with MirrorMaker 2 if there are two regions.
     Kafka(FlushPolicy, Tuning),
 }
 
@@ -57,10 +57,12 @@ pub enum Tuning {
     Latency,
     /// Large batches.
     Throughput,
+    /// Large batches, compressed with LZ4.
+    Compression,
 }
 
 impl SystemUnderTest {
-    /// Returns the name used in tables and records.
+    /// Returns the name used on the command line and in records.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Meridian(SecurityMode::Off) => "meridian",
@@ -69,8 +71,21 @@ impl SystemUnderTest {
             Self::JetStream(JetStreamSyncMode::Always) => "jetstream-always",
             Self::Kafka(FlushPolicy::Default, Tuning::Latency) => "kafka-latency",
             Self::Kafka(FlushPolicy::Default, Tuning::Throughput) => "kafka-throughput",
+            Self::Kafka(FlushPolicy::Default, Tuning::Compression) => "kafka-lz4",
             Self::Kafka(FlushPolicy::EachMessage, Tuning::Latency) => "kafka-latency-flush",
-            Self::Kafka(FlushPolicy::EachMessage, Tuning::Throughput) => "kafka-throughput-flush",
+            Self::Kafka(FlushPolicy::EachMessage, _) => "kafka-throughput-flush",
+        }
+    }
+
+    /// Returns the name used in the report.
+    const fn label(self) -> &'static str {
+        match self {
+            Self::Meridian(SecurityMode::Off) => "Meridian",
+            Self::Meridian(SecurityMode::On) => "Meridian, TLS and API key",
+            Self::JetStream(JetStreamSyncMode::Lazy) => "JetStream",
+            Self::JetStream(JetStreamSyncMode::Always) => "JetStream, fsync",
+            Self::Kafka(FlushPolicy::Default, _) => "Kafka",
+            Self::Kafka(FlushPolicy::EachMessage, _) => "Kafka, fsync",
         }
     }
 }
@@ -80,7 +95,9 @@ impl SystemUnderTest {
 pub enum Topology {
     /// One region with one node, without mirroring.
     SingleNode,
-    /// One region with three nodes. An event is acknowledged once two of them have it.
+    /// One node on a FUSE disk, which is limited to this many operations per second, if given.
+    FuseDisk(Option<u32>),
+    /// One region with three nodes, each of which stores every event.
     ThreeNodes,
     /// Two single-node regions on loopback, where the second mirrors the first.
     TwoRegions,
@@ -106,7 +123,7 @@ impl Topology {
     /// Returns the region names. Events are published in the first and mirrored to the second, if there is one.
     pub const fn regions(self) -> &'static [&'static str] {
         match self {
-            Self::SingleNode | Self::ThreeNodes => &["us"],
+            Self::SingleNode | Self::FuseDisk(_) | Self::ThreeNodes => &["us"],
             Self::TwoRegions | Self::Wan(_) => &["us", "eu"],
         }
     }
@@ -115,11 +132,19 @@ impl Topology {
         self.regions().len() > 1
     }
 
+    /// Returns the number of nodes, each of which stores every event.
+    pub const fn node_count(self) -> usize {
+        match self {
+            Self::ThreeNodes => 3,
+            _ => self.regions().len(),
+        }
+    }
+
     /// Returns the minimum network delay between the regions.
     pub fn one_way_delay(self) -> Duration {
         match self {
             Self::Wan(link) => link.round_trip() / 2,
-            Self::SingleNode | Self::ThreeNodes | Self::TwoRegions => Duration::ZERO,
+            Self::SingleNode | Self::FuseDisk(_) | Self::ThreeNodes | Self::TwoRegions => Duration::ZERO,
         }
     }
 }
@@ -142,23 +167,51 @@ pub enum BatchMode {
 pub enum Workload {
     /// Publishes events, and reads them if the load has readers.
     Publish(PublishLoad),
+    /// Produces with librdkafka at full speed, and then consumes the events.
+    KafkaClients,
     /// Mirrors a backlog of this many events.
     CatchUp(u64),
-    /// Measures recovery: restarts a killed (SIGKILL) node whose volume has this many bytes.
-    Recover(u64),
+    /// Restarts a killed (SIGKILL) node that stores this many bytes.
+    Recover(u64, Index),
     /// Reads a file of this many bytes sequentially. This is the baseline for recovery.
     ReadFile(u64),
     /// Copies a file of this many bytes. This is the baseline for catch-up.
     CopyFile(u64),
-    /// Writes blocks of this size over a zero-filled file, with an fdatasync after each. This is the baseline for
-    /// publishing.
-    Append(usize),
+    /// Writes blocks of this size sequentially, with an fdatasync after each. This is the baseline for publishing.
+    WriteFile(usize, DiskSpace),
+}
+
+/// What happens to a node's index before the node restarts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Index {
+    Kept,
+    Deleted,
+}
+
+/// Where a disk baseline writes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskSpace {
+    /// Over an existing file, so that a sync changes no file system metadata.
+    Overwritten,
+    /// At the end of a growing file.
+    Fresh,
+}
+
+/// The values of the published events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Values {
+    /// Incompressible bytes after a stamp.
+    Random,
+    /// Real flights in JSON. They have no stamp, so the load cannot have readers.
+    Flights,
 }
 
 /// The parameters of a publish load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublishLoad {
     pub batching: BatchMode,
+    pub values: Values,
+    /// The size of a value, or the average size of real values.
     pub value_bytes: usize,
     /// Fixed rate in events per second. `None` sends as fast as acks allow.
     pub target_rate: Option<u64>,
@@ -166,6 +219,8 @@ pub struct PublishLoad {
     pub max_in_flight: Option<usize>,
     /// Number of events after which to stop. `None` stops when the measured period ends.
     pub max_events: Option<u64>,
+    /// Number of events after which the load ends early, so that it fits on the disk.
+    pub event_limit: u64,
     /// Number of consumers in the last region, each of which reads every event.
     pub reader_count: usize,
     pub preload: Preload,
@@ -186,10 +241,12 @@ impl PublishLoad {
     pub const fn at_full_speed(batching: BatchMode, max_in_flight: Option<usize>) -> Self {
         Self {
             batching,
+            values: Values::Random,
             value_bytes: VALUE_BYTES,
             target_rate: None,
             max_in_flight,
             max_events: None,
+            event_limit: u64::MAX,
             reader_count: 0,
             preload: Preload::Nothing,
         }
@@ -211,6 +268,34 @@ pub struct Case {
     pub workload: Workload,
 }
 
+impl Case {
+    /// Returns the name used in the report.
+    pub fn label(&self) -> String {
+        match self.workload {
+            Workload::WriteFile(bytes, DiskSpace::Overwritten) => {
+                format!("disk, overwriting {} KiB", bytes >> 10)
+            }
+            Workload::WriteFile(_, DiskSpace::Fresh) => "disk, fresh space".to_owned(),
+            Workload::ReadFile(_) => "disk, sequential read".to_owned(),
+            Workload::CopyFile(_) => "disk, file copy".to_owned(),
+            _ => match self.name.strip_prefix(self.system.name()) {
+                Some(variant) => format!("{}{}", self.system.label(), variant.replacen('-', ", ", 1)),
+                None => self.name.clone(),
+            },
+        }
+    }
+
+    /// Returns whether the case measures the disk without a server.
+    pub const fn is_disk_baseline(&self) -> bool {
+        matches!(self.workload, Workload::WriteFile(..) | Workload::ReadFile(_) | Workload::CopyFile(_))
+    }
+
+    /// Returns whether the case publishes at a fixed rate.
+    pub const fn is_paced(&self) -> bool {
+        matches!(self.workload, Workload::Publish(PublishLoad { target_rate: Some(_), .. }))
+    }
+}
+
 /// A named benchmark: cases that are measured in alternation, and their targets.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Benchmark {
@@ -221,8 +306,8 @@ pub struct Benchmark {
     /// The cases, in the order in which each repetition runs them.
     pub cases: Vec<Case>,
     pub targets: Vec<Target>,
-    /// Whether `make bench` includes this benchmark. `make bench-full` runs all of them.
-    pub in_short_run: bool,
+    /// The benchmark's share of the time of `make bench`, or `None` if only `make bench-full` runs it.
+    pub time_budget: Option<Duration>,
 }
 
 impl Benchmark {
@@ -245,20 +330,32 @@ pub struct Target {
     pub evaluated_case: &'static str,
     /// Name of the baseline case, or `None` if the bound is absolute.
     pub baseline_case: Option<&'static str>,
-    pub bound: TargetBound,
+    /// `None` if the comparison is only reported.
+    pub bound: Option<TargetBound>,
+    /// Whether meeting this target also satisfies the preceding one, and vice versa.
+    pub is_alternative: bool,
 }
 
-/// The quantity that a target compares.
+/// A quantity that the report shows, or that a target compares.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Metric {
     /// Events per second.
     EventRate,
-    /// Bytes per second.
+    /// Events consumed per second, after all were published.
+    ConsumeRate,
+    /// Bytes of values per second.
     ByteRate,
-    /// Events processed per second of CPU time that the server used.
-    RatePerCpu,
+    /// Bytes of values per second, summed over all nodes that store them.
+    StoredByteRate,
+    /// Bytes per second that the disk wrote, including framing, indexes and preallocation.
+    DiskByteRate,
+    /// Write operations per second of the disk.
+    DiskWriteRate,
     /// Server CPU time per event.
     CpuPerEvent,
+    CpuPerConsumedEvent,
+    /// The idle share of the machine's CPU time.
+    IdleCpu,
     /// Median time from an event's scheduled send time to its ack.
     AckP50,
     /// 99th percentile of the time from an event's scheduled send time to its ack.
@@ -277,62 +374,53 @@ pub enum Metric {
     DiskBytesRead,
 }
 
-/// The limit that a benchmark target sets on a measured value, or on its ratio to or difference from a baseline.
+/// The limit that a benchmark target sets on a measured value, or on its ratio to a baseline.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum TargetBound {
     AtLeast(f64),
     AtMost(f64),
-    /// The measured value may exceed the baseline by at most this amount, in the metric's unit.
-    MaxAboveBaseline(f64),
 }
 
 impl TargetBound {
-    /// Returns the value to check against this bound: `measured - baseline` for `MaxAboveBaseline`, otherwise `measured
-    /// / baseline`. Returns `None` for a ratio if `baseline` is not positive.
-    pub fn compare(self, measured: f64, baseline: f64) -> Option<f64> {
-        match self {
-            Self::MaxAboveBaseline(_) => Some(measured - baseline),
-            Self::AtLeast(_) | Self::AtMost(_) => (baseline > 0.0).then(|| measured / baseline),
-        }
-    }
-
     pub fn is_met(self, value: f64) -> bool {
         match self {
             Self::AtLeast(bound) => value >= bound,
-            Self::AtMost(bound) | Self::MaxAboveBaseline(bound) => value <= bound,
+            Self::AtMost(bound) => value <= bound,
+        }
+    }
+}
+
+impl std::fmt::Display for TargetBound {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::AtLeast(bound) => write!(formatter, "≥ {bound}"),
+            Self::AtMost(bound) => write!(formatter, "≤ {bound}"),
         }
     }
 }
 
 /// The durations and repetitions of a run.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct BenchTimings {
     /// Unmeasured time at the start of each load.
     pub warm_up_period: Duration,
     /// Measured time of each load.
     pub measured_period: Duration,
-    /// Time spent on each raw machine measurement (disk, TCP, memory copy, CRC).
+    /// Time spent on each measurement of the disk's write rate.
     pub limit_probe_duration: Duration,
     /// Number of times that each case is run.
     pub repetitions: usize,
 }
 
 impl BenchTimings {
-    /// Timings of `make bench-full`.
-    pub const FULL: Self = Self {
-        warm_up_period: Duration::from_secs(3),
-        measured_period: Duration::from_secs(10),
-        limit_probe_duration: Duration::from_secs(2),
-        repetitions: 5,
-    };
-    /// The timings that `make bench` uses.
+    /// The timings of `make bench` and `make bench-full`.
     pub const SHORT: Self = Self {
         warm_up_period: Duration::from_secs(1),
-        measured_period: Duration::from_secs(4),
+        measured_period: Duration::from_secs(3),
         limit_probe_duration: Duration::from_secs(1),
         repetitions: 3,
     };
-    /// Timings of `--quick`, for a smoke test.
+    /// Timings of `--quick`, for tuning and smoke tests.
     pub const QUICK: Self = Self {
         warm_up_period: Duration::from_millis(500),
         measured_period: Duration::from_secs(2),

@@ -9,7 +9,23 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::{BenchError, wrap_io_error};
 use crate::latency::Quantiles;
-use crate::usage::ResourceUsage;
+use crate::machine::MachineInfo;
+use crate::plan::BenchTimings;
+use crate::usage::{DiskWriteRate, ResourceUsage};
+
+/// Everything that a report is made from.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RunResults {
+    pub machine: MachineInfo,
+    /// The other systems' names and versions.
+    pub peers: Vec<String>,
+    pub timings: BenchTimings,
+    /// Reasons why the figures are not those of a complete run of a release build.
+    pub warnings: Vec<String>,
+    pub records: Vec<CaseRecord>,
+    /// Duration of this invocation, excluding earlier parts of a resumed run.
+    pub run_secs: f64,
+}
 
 /// The result of one repetition of one benchmark case.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -37,10 +53,18 @@ pub struct CaseOutcome {
     pub events: u64,
     /// Events acknowledged per second during the measured period.
     pub rate: f64,
-    /// Events per second, timed from the start of the load until the second region had all events.
+    /// Events per second, timed from the first ack until the second region had all events.
     pub mirrored: Option<f64>,
     /// Throughput in bytes of event values per second.
     pub bytes: f64,
+    /// Sustained bytes of values per second, summed over all nodes that store them.
+    pub stored: Option<f64>,
+    /// Events consumed per second, after all were published.
+    pub consumed: Option<f64>,
+    /// Server CPU seconds per consumed event.
+    pub consume_cpu: Option<f64>,
+    /// What the disk wrote during the load.
+    pub disk: Option<DiskWriteRate>,
     /// Time from an event's scheduled send time to its ack. If the load has no fixed rate, the actual send time is
     /// used.
     pub ack: Option<Quantiles>,
@@ -58,11 +82,7 @@ pub struct CaseOutcome {
     pub seconds: Option<f64>,
     /// Bytes read from disk during the case.
     pub read: Option<u64>,
-    /// Seconds of warm-up until the rate stopped rising.
-    #[serde(default)]
-    pub warmed: Option<f64>,
     /// The I/O mode that Meridian used for large write rounds (one write and fsync).
-    #[serde(default)]
     pub way: Option<String>,
     /// CPU and memory used.
     pub usage: ResourceUsage,
@@ -114,21 +134,16 @@ impl RecordFile {
         Ok(record_file)
     }
 
-    pub fn records(&self) -> &[CaseRecord] {
-        &self.records
-    }
-
-    /// Returns whether repetition `turn` of a benchmark case already has a record, successful or not, for the same
-    /// commit and measurement duration.
-    pub fn has_record_for(
+    /// Returns the successful record of repetition `turn` of a case, for the same commit and measurement duration.
+    pub fn find(
         &self,
         commit: &str,
         row: &str,
         case: &str,
         turn: usize,
         measured_secs: f64,
-    ) -> bool {
-        self.records.iter().any(|record| {
+    ) -> Option<&CaseRecord> {
+        self.records.iter().filter(|record| record.result.is_ok()).find(|record| {
             (record.commit.as_str(), record.row.as_str(), record.case.as_str(), record.turn, record.counted)
                 == (commit, row, case, turn, measured_secs)
         })
@@ -184,15 +199,14 @@ mod tests {
         text += "{\"commit\":\"c\",";
         std::fs::write(&path, text).unwrap();
         let mut reopened = RecordFile::open(&path).unwrap();
-        assert_eq!(reopened.records(), records.records());
-        assert!(
-            reopened.has_record_for("c", "r", "meridian", 2, 1.0)
-                && !reopened.has_record_for("c", "r", "meridian", 3, 1.0)
-        );
-        assert!(!reopened.has_record_for("d", "r", "meridian", 1, 1.0), "of other code");
-        assert!(!reopened.has_record_for("c", "r", "meridian", 1, 2.0), "for another time");
+        assert_eq!(reopened.records, records.records);
+        assert_eq!(reopened.find("c", "r", "meridian", 1, 1.0), Some(&record_for_turn(1)));
+        assert_eq!(reopened.find("c", "r", "meridian", 2, 1.0), None, "a failed trial is repeated");
+        assert_eq!(reopened.find("c", "r", "meridian", 3, 1.0), None);
+        assert_eq!(reopened.find("d", "r", "meridian", 1, 1.0), None, "another commit");
+        assert_eq!(reopened.find("c", "r", "meridian", 1, 2.0), None, "another duration");
         reopened.add(record_for_turn(3)).unwrap();
-        assert_eq!(RecordFile::open(&path).unwrap().records().len(), 3);
+        assert_eq!(RecordFile::open(&path).unwrap().records.len(), 3);
         std::fs::write(&path, "x\ny\n").unwrap();
         assert!(RecordFile::open(&path).is_err());
     }

@@ -1,51 +1,52 @@
-//! Measures how long a node with a large volume takes to become ready after SIGKILL.
+//! Measures how long a node with a large volume takes to serve all its events again after SIGKILL.
 
 use std::time::Instant;
 
 use crate::cluster::Cluster;
-use crate::disk_baseline::drop_page_cache;
-use crate::error::BenchError;
+use crate::disk_baseline::evict_from_page_cache;
+use crate::error::{BenchError, wrap_io_error};
 use crate::measure::BenchRunner;
-use crate::plan::{SecurityMode, SystemUnderTest, Topology, VALUE_BYTES};
+use crate::plan::{Index, VALUE_BYTES};
 use crate::record::CaseOutcome;
-use crate::site::Site;
-use crate::usage::{CpuSnapshot, disk_bytes_read};
+use crate::usage::{CpuSnapshot, announce_phase, disk_bytes_read};
 
-const STREAM: &str = "stored";
-
-/// Fills a volume, kills the node and restarts it.
+/// Publishes `bytes` bytes to `stream`, kills the node, and restarts it with none of its files in the page cache.
 ///
 /// # Errors
 /// Fails if the node does not restart or has lost acknowledged events.
-pub async fn measure_recovery(bench: &BenchRunner<'_>, bytes: u64) -> Result<CaseOutcome, BenchError> {
-    let dir = bench.dir.to_path_buf();
-    let (system, sites) = (SystemUnderTest::Meridian(SecurityMode::Off), [Site::loopback_sites("us")]);
-    let cluster = Cluster::start(system, Topology::SingleNode, &sites, bench.binaries, dir).await?;
+pub async fn measure_recovery(
+    bench: &BenchRunner<'_>,
+    cluster: &mut Cluster,
+    stream: &str,
+    bytes: u64,
+    index: Index,
+) -> Result<CaseOutcome, BenchError> {
     let events = bytes / VALUE_BYTES as u64;
-    cluster.create_stream(STREAM).await?;
-    bench.fill_stream(&cluster, STREAM, events).await?;
-    let Cluster::Meridian(mut meridian) = cluster else {
-        return Err(BenchError::other("only Meridian's recovery is measured"));
-    };
+    bench.fill_stream(cluster, stream, events).await?;
+    let meridian = cluster.as_meridian()?;
     meridian.first_node().kill().await?;
-    let page_cache_note = tokio::task::spawn_blocking(drop_page_cache).await?;
+    let data_dir = meridian.first_node().data_dir();
+    if index == Index::Deleted {
+        std::fs::remove_dir_all(data_dir.join("index")).map_err(wrap_io_error("remove the index"))?;
+    }
+    let eviction = tokio::task::spawn_blocking(move || evict_from_page_cache(&data_dir)).await?;
+    eviction.map_err(wrap_io_error("evict the node's files from the page cache"))?;
     let started = Instant::now();
     meridian.first_node().restart(bench.binaries.meridian_path())?;
+    let nodes = meridian.nodes();
+    announce_phase("restart", &nodes);
+    let cpu_before = CpuSnapshot::with_zero_node_ticks(&nodes)?;
     meridian.first_node().wait_until_ready().await?;
-    let recovery_seconds = started.elapsed().as_secs_f64();
-    let node = [meridian.first_node().node_process()];
-    let usage = CpuSnapshot::with_zero_node_ticks(&node)?.usage(&node)?;
-    let read = Some(disk_bytes_read(node[0].pid)?);
-    meridian.verify(STREAM, events).await?;
-    meridian.shutdown().await?;
-    let bytes_per_sec = bytes as f64 / recovery_seconds;
+    // The node is ready while it is still replaying, so wait until it has all events.
+    meridian.verify_count(stream, events).await?;
+    let seconds = started.elapsed().as_secs_f64();
+    announce_phase("end", &[]);
     Ok(CaseOutcome {
         events,
-        bytes: bytes_per_sec,
-        seconds: Some(recovery_seconds),
-        read,
-        usage,
-        note: page_cache_note,
+        bytes: bytes as f64 / seconds,
+        seconds: Some(seconds),
+        read: Some(disk_bytes_read(nodes[0].pid)?),
+        usage: cpu_before.usage(&nodes)?,
         ..CaseOutcome::default()
     })
 }

@@ -1,7 +1,7 @@
 //! The address and network namespace in which a region's servers run.
 
 use std::ffi::OsStr;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -59,6 +59,14 @@ impl Site {
             .stderr(log_file)
             .kill_on_drop(true);
         Ok(command)
+    }
+
+    /// Returns `count` addresses whose ports were free at this site a moment ago.
+    ///
+    /// # Errors
+    /// Fails if binding fails.
+    pub fn free_addresses(&self, count: usize) -> Result<Vec<SocketAddr>, BenchError> {
+        (0..count).map(|_| Ok(SocketAddr::new(self.address, self.free_port()?))).collect()
     }
 
     /// Returns a port that was free at this site a moment ago.

@@ -15,6 +15,19 @@ pub fn format_count(number: u64) -> String {
     text
 }
 
+/// Formats a positive number with three significant digits, and at most two decimals.
+pub fn format_number(value: f64) -> String {
+    match value {
+        1000.0.. => {
+            let unit = 10_f64.powi(value.log10() as i32 - 2);
+            format_count(((value / unit).round() * unit) as u64)
+        }
+        100.0.. => format!("{value:.0}"),
+        10.0.. => format!("{value:.1}"),
+        _ => format!("{value:.2}"),
+    }
+}
+
 /// Formats microseconds as milliseconds, with about three significant digits.
 pub fn format_ms(micros: u64) -> String {
     let ms = micros as f64 / 1000.0;
@@ -79,6 +92,7 @@ mod tests {
     #[test]
     fn formats_numbers() {
         assert_eq!([0, 999, 1000, 1_234_567].map(format_count), ["0", "999", "1,000", "1,234,567"]);
+        assert_eq!([0.456, 45.67, 456.7, 238_499.0].map(format_number), ["0.46", "45.7", "457", "238,000"]);
         assert_eq!([7, 1_234, 45_678, 1_234_567].map(format_ms), ["0.01", "1.23", "45.7", "1,235"]);
         assert_eq!([format_mib(1.5 * 1048576.0), format_mib(123.4 * 1048576.0)], ["1.5", "123"]);
         let latencies = Quantiles { p50: 1_000, p99: 20_000, max: 300_000, curve: vec![] };

@@ -45,6 +45,18 @@ impl Binaries {
         self.server.profile
     }
 
+    /// Returns the name and version of each fetched peer, from the names that the fetch scripts give their directories.
+    pub fn peer_versions(&self) -> Vec<String> {
+        let jetstream_dir = self.nats_server.as_deref().and_then(Path::parent);
+        let describe = |(name, dir): (&str, Option<&Path>)| {
+            Some(format!("{name} {}", dir?.file_name()?.to_str()?.split('-').nth(1)?))
+        };
+        [("NATS JetStream", jetstream_dir), ("Apache Kafka", self.kafka_jars.as_deref())]
+            .into_iter()
+            .filter_map(describe)
+            .collect()
+    }
+
     /// Returns the path of `nats-server`.
     ///
     /// # Errors

@@ -1,5 +1,7 @@
-//! Reads the CPU, memory and disk usage of processes from /proc.
+//! Reads the CPU, memory and disk usage of processes and of the machine from /proc and /sys.
 
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
@@ -38,6 +40,8 @@ pub struct ResourceUsage {
     pub others: f64,
     /// CPU time that the hypervisor withheld from this machine (steal time), as an average number of cores.
     pub stolen: f64,
+    /// The fraction of the machine's CPU time that was idle, including I/O wait.
+    pub idle: f64,
     /// Time between the two snapshots.
     pub took: Duration,
 }
@@ -57,6 +61,7 @@ impl ResourceUsage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct MachineTicks {
     busy_ticks: u64,
+    idle_ticks: u64,
     stolen: u64,
 }
 
@@ -107,14 +112,62 @@ impl CpuSnapshot {
         let own = seconds_between(self.bench_process_ticks, now.bench_process_ticks);
         let attributed_secs = own + nodes.iter().map(|(_, seconds)| seconds).sum::<f64>();
         let busy_cpu_secs = seconds_between(self.machine_ticks.busy_ticks, now.machine_ticks.busy_ticks);
+        let idle_secs = seconds_between(self.machine_ticks.idle_ticks, now.machine_ticks.idle_ticks);
+        let stolen_secs = seconds_between(self.machine_ticks.stolen, now.machine_ticks.stolen);
         ResourceUsage {
             nodes,
             peak_rss: Vec::new(),
             own,
             others: ((busy_cpu_secs - attributed_secs) / elapsed).max(0.0),
-            stolen: seconds_between(self.machine_ticks.stolen, now.machine_ticks.stolen) / elapsed,
+            stolen: stolen_secs / elapsed,
+            idle: idle_secs / (idle_secs + busy_cpu_secs + stolen_secs).max(0.001),
             took: now.taken_at.duration_since(self.taken_at),
         }
+    }
+}
+
+/// The write counters of a block device.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskSnapshot {
+    taken_at: Instant,
+    operations: u64,
+    sectors: u64,
+}
+
+/// The writes of a block device per second, by any process.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct DiskWriteRate {
+    pub operations: f64,
+    pub bytes: f64,
+}
+
+impl DiskSnapshot {
+    /// Reads the counters of the device that holds `dir`. Returns `None` if its file system has no single device.
+    pub fn capture(dir: &Path) -> Option<Self> {
+        let device = std::fs::metadata(dir).ok()?.dev();
+        let path = format!("/sys/dev/block/{}:{}/stat", rustix::fs::major(device), rustix::fs::minor(device));
+        let text = std::fs::read_to_string(path).ok()?;
+        let field = |index| text.split_whitespace().nth(index)?.parse::<u64>().ok();
+        Some(Self { taken_at: Instant::now(), operations: field(4)?, sectors: field(6)? })
+    }
+
+    /// Returns the write rate since this snapshot.
+    pub fn write_rate(self, dir: &Path) -> Option<DiskWriteRate> {
+        let now = Self::capture(dir)?;
+        let seconds = now.taken_at.duration_since(self.taken_at).as_secs_f64().max(0.001);
+        Some(DiskWriteRate {
+            operations: now.operations.saturating_sub(self.operations) as f64 / seconds,
+            bytes: now.sectors.saturating_sub(self.sectors) as f64 * 512.0 / seconds,
+        })
+    }
+}
+
+/// Prints a line such as `phase publish 101,102` with the servers' process IDs, if `MERIDIAN_BENCH_PHASES` is set.
+/// `profiles/profile.sh` records the servers from the start of one phase to the start of the next.
+pub fn announce_phase(phase: &str, nodes: &[NodeProcess]) {
+    if std::env::var_os("MERIDIAN_BENCH_PHASES").is_some() {
+        let pids: Vec<String> = nodes.iter().map(|node| node.pid.to_string()).collect();
+        eprintln!("phase {phase} {}", pids.join(","));
     }
 }
 
@@ -178,9 +231,11 @@ fn parse_machine_ticks(stat: &str) -> Result<MachineTicks, BenchError> {
         line.into_iter().flat_map(str::split_whitespace).filter_map(|field| field.parse().ok()).collect();
     // The fields are user, nice, system, idle, iowait, irq, softirq and steal. Guest time is included in user.
     match fields[..] {
-        [user, nice, system, _, _, irq, softirq, stolen, ..] => {
-            Ok(MachineTicks { busy_ticks: user + nice + system + irq + softirq, stolen })
-        }
+        [user, nice, system, idle, iowait, irq, softirq, stolen, ..] => Ok(MachineTicks {
+            busy_ticks: user + nice + system + irq + softirq,
+            idle_ticks: idle + iowait,
+            stolen,
+        }),
         _ => Err(BenchError::other("/proc/stat has no line of all CPUs")),
     }
 }
@@ -212,7 +267,7 @@ mod tests {
         assert!(process_ticks("17 (x) S 1").is_err());
         let parsed_ticks =
             parse_machine_ticks("cpu  10 2 30 400 5 6 7 8 0 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n").unwrap();
-        assert_eq!(parsed_ticks, MachineTicks { busy_ticks: 55, stolen: 8 });
+        assert_eq!(parsed_ticks, MachineTicks { busy_ticks: 55, idle_ticks: 405, stolen: 8 });
         assert!(parse_machine_ticks("intr 1").is_err());
         assert_eq!(peak_rss("VmPeak:\t 9 kB\nVmHWM:\t    1024 kB\n").unwrap(), 1 << 20);
         assert!(peak_rss("VmPeak:\t 9 kB\n").is_err());
@@ -223,13 +278,13 @@ mod tests {
         let started_at = Instant::now();
         let build_snapshot = |seconds, busy_cpu, stolen, bench_process_ticks, node| CpuSnapshot {
             taken_at: started_at + Duration::from_secs(seconds),
-            machine_ticks: MachineTicks { busy_ticks: busy_cpu, stolen },
+            machine_ticks: MachineTicks { busy_ticks: busy_cpu, idle_ticks: 40 * seconds, stolen },
             bench_process_ticks,
             node_ticks: vec![("us-1".to_owned(), node)],
         };
         let usage = build_snapshot(0, 1000, 0, 50, 70).usage_until(&build_snapshot(10, 2500, 100, 250, 1070));
         assert_eq!(usage.nodes, [("us-1".to_owned(), 10.0)]);
-        assert_eq!((usage.own, usage.others, usage.stolen), (2.0, 0.3, 0.1));
+        assert_eq!((usage.own, usage.others, usage.stolen, usage.idle), (2.0, 0.3, 0.1, 0.2));
     }
 
     #[test]

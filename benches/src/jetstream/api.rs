@@ -27,6 +27,12 @@ pub struct ManagementClient {
 pub struct StreamInfo {
     pub state: StreamState,
     mirror: Option<MirrorInfo>,
+    cluster: Option<ClusterInfo>,
+}
+
+#[derive(Debug, Deserialize)]
+struct ClusterInfo {
+    leader: Option<String>,
 }
 
 /// The message counts and sequence range of a stream.
@@ -47,6 +53,11 @@ struct MirrorInfo {
 }
 
 impl StreamInfo {
+    /// Returns the name of the server that leads a replicated stream.
+    pub fn leader(&self) -> Option<&str> {
+        self.cluster.as_ref()?.leader.as_deref()
+    }
+
     /// Returns whether this is a mirror that has contacted its origin.
     pub fn is_mirroring(&self) -> bool {
         self.mirror.as_ref().is_some_and(|mirror| mirror.active >= 0)
@@ -85,6 +96,7 @@ impl ManagementClient {
         &self,
         stream: &str,
         retention: &str,
+        replicas: usize,
         limit_bytes: Option<u64>,
     ) -> Result<(), BenchError> {
         let config = json!({
@@ -92,7 +104,7 @@ impl ManagementClient {
             "subjects": [stream],
             "retention": retention,
             "storage": "file",
-            "num_replicas": 1,
+            "num_replicas": replicas,
             "max_bytes": max_bytes(limit_bytes),
             "discard": "old",
             "allow_batched": true,

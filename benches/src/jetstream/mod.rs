@@ -1,5 +1,5 @@
 //! Runs NATS JetStream for comparison: one server per region, with a stream in the first region and its mirror in the
-//! second.
+//! second, or a cluster of three servers in one region.
 //!
 //! Uses the binary that `benches/peers/jetstream/fetch.sh` builds. The comparison is fair to JetStream because this
 //! module's publisher uses less CPU than JetStream's own Go client, and that must remain true.
@@ -17,21 +17,23 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use self::api::StreamState;
 pub use self::publisher::{AckMode, Publisher};
 pub use self::reader::Reader;
-use self::servers::Server;
+use self::servers::{Role, Server};
 pub use self::worker::Worker;
 use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::{BenchError, wrap_io_error};
-use crate::plan::JetStreamSyncMode;
+use crate::plan::{JetStreamSyncMode, Topology};
 use crate::site::Site;
 use crate::usage::NodeProcess;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A cluster ignores requests until it has elected a leader, so they are repeated after this time.
+const ELECTION_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// JetStream server options.
 #[derive(Clone, Copy, Debug)]
@@ -39,11 +41,13 @@ pub struct JetStreamOptions {
     pub sync_mode: JetStreamSyncMode,
 }
 
-/// Running NATS servers, one per region. They are killed on drop.
+/// Running NATS servers: one per region, or all of one region. They are killed on drop.
 #[derive(Debug)]
 pub struct JetStream {
     dir: PathBuf,
     servers: Vec<Server>,
+    /// Number of replicas of each stream.
+    replicas: usize,
     /// Bytes of each stream that a region retains. `None` means unlimited.
     retention_bytes: Option<u64>,
 }
@@ -61,9 +65,10 @@ impl JetStream {
     ) -> Result<Self, BenchError> {
         std::fs::create_dir_all(&dir).map_err(wrap_io_error("create the servers' directory"))?;
         let mut servers: Vec<Server> = Vec::new();
+        let hub_address = sites[0].free_addresses(1)?[0];
         for site in sites {
-            let server = Server::start(binary, options, site, servers.first(), &dir).await?;
-            servers.push(server);
+            let role = if servers.is_empty() { Role::Hub(hub_address) } else { Role::Leaf(hub_address) };
+            servers.push(Server::start(binary, options, site, role, &dir).await?);
         }
         for (source_server, target_server) in servers
             .iter()
@@ -71,7 +76,28 @@ impl JetStream {
         {
             source_server.management_client.wait_until_reachable(target_server.region()).await?;
         }
-        Ok(Self { dir, servers, retention_bytes: None })
+        Ok(Self { dir, servers, replicas: 1, retention_bytes: None })
+    }
+
+    /// Starts a cluster of three servers in a new directory. Each stream has a replica on every server.
+    ///
+    /// # Errors
+    /// Fails with the server's log if it does not start.
+    pub async fn start_replicated(
+        binary: &Path,
+        options: JetStreamOptions,
+        site: &Site,
+        dir: PathBuf,
+    ) -> Result<Self, BenchError> {
+        std::fs::create_dir_all(&dir).map_err(wrap_io_error("create the servers' directory"))?;
+        let routes = site.free_addresses(Topology::ThreeNodes.node_count())?;
+        let mut servers = Vec::new();
+        for index in 0..routes.len() {
+            servers.push(
+                Server::start(binary, options, site, Role::Member { index, routes: &routes }, &dir).await?,
+            );
+        }
+        Ok(Self { dir, servers, replicas: routes.len(), retention_bytes: None })
     }
 
     /// Limits the streams and mirrors created from now on to their newest `bytes` bytes.
@@ -84,12 +110,25 @@ impl JetStream {
         self.servers.iter().filter_map(Server::node_process).collect()
     }
 
-    /// Creates a file-backed stream with one replica in the first region.
+    /// Creates a file-backed stream in the first region.
     ///
     /// # Errors
     /// Returns the server's error.
     pub async fn create_stream(&self, stream: &str) -> Result<(), BenchError> {
-        self.server(0)?.management_client.create_stream(stream, "limits", self.retention_bytes).await
+        let (api, started) = (&self.server(0)?.management_client, Instant::now());
+        loop {
+            let request = api.create_stream(stream, "limits", self.replicas, self.retention_bytes);
+            if self.replicas == 1 {
+                return request.await;
+            }
+            // Creating a stream again is harmless, so retry until the cluster has formed.
+            let result = timeout(ELECTION_RETRY_INTERVAL, request).await;
+            if matches!(result, Ok(Ok(()))) {
+                return Ok(());
+            }
+            check_timeout(started, || format!("the cluster did not create stream {stream}: {result:?}"))?;
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Creates the mirror of `stream` in the second region and waits until it is active.
@@ -107,7 +146,8 @@ impl JetStream {
         Ok(())
     }
 
-    /// Connects a publisher to the first region on its own connection.
+    /// Connects a publisher to the first region on its own connection. In a cluster, it connects to the stream's leader,
+    /// which saves a hop.
     ///
     /// # Errors
     /// Fails if it cannot connect.
@@ -117,7 +157,20 @@ impl JetStream {
         mode: AckMode,
         tracker: Arc<AckTracker>,
     ) -> Result<Publisher, BenchError> {
-        Publisher::new(self.server(0)?.address, stream, mode, tracker).await
+        let (mut server, started) = (self.server(0)?, Instant::now());
+        if self.replicas > 1 {
+            server = loop {
+                let info = server.management_client.stream_info(stream).await?;
+                if let Some(leader) =
+                    self.servers.iter().find(|other| info.leader() == Some(other.name.as_str()))
+                {
+                    break leader;
+                }
+                check_timeout(started, || format!("stream {stream} has no leader"))?;
+                sleep(POLL_INTERVAL).await;
+            };
+        }
+        Publisher::new(server.address, stream, mode, tracker).await
     }
 
     /// Connects a reader that starts at the first message, on its own connection.
@@ -143,7 +196,7 @@ impl JetStream {
         let server = self.server(0)?;
         // A `workqueue` stream deletes each message when it is acknowledged. With `sync_interval: always`, the server
         // syncs the deletion before confirming the acknowledgement.
-        server.management_client.create_stream(stream, "workqueue", None).await?;
+        server.management_client.create_stream(stream, "workqueue", 1, None).await?;
         server.management_client.create_queue(stream, consumer).await?;
         let connect_futures = (0..workers).map(|_| Worker::new(server.address, stream, consumer));
         futures::future::try_join_all(connect_futures).await

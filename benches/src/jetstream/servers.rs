@@ -1,4 +1,4 @@
-//! Runs one region's nats-server, with a config file from `benches/peers/jetstream`. The process is killed on drop.
+//! Runs one nats-server, with a config file from `benches/peers/jetstream`. The process is killed on drop.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -20,48 +20,63 @@ use crate::usage::NodeProcess;
 const HUB_CONFIG: &str = include_str!("../../peers/jetstream/us.conf");
 /// Config of the leaf regions, which connect to the hub in the first region.
 const LEAF_NODE_CONFIG: &str = include_str!("../../peers/jetstream/eu.conf");
+/// Config of each server of a replicated region.
+const CLUSTER_CONFIG: &str = include_str!("../../peers/jetstream/cluster.conf");
+
+/// How a server connects to the others.
+#[derive(Clone, Copy, Debug)]
+pub enum Role<'a> {
+    /// Accepts leaf node connections at this address.
+    Hub(SocketAddr),
+    /// Connects to the hub at this address.
+    Leaf(SocketAddr),
+    /// Belongs to a cluster whose servers listen for each other at `routes`, and listens at `routes[index]`.
+    Member { index: usize, routes: &'a [SocketAddr] },
+}
 
 /// A running `nats-server` process.
 #[derive(Debug)]
 pub struct Server {
+    /// The region's name, followed by a number in a cluster.
+    pub name: String,
     /// Client listen address.
     pub address: SocketAddr,
     /// Management connection.
     pub management_client: ManagementClient,
     site: Site,
-    /// Listen address for leaf node connections from other regions.
-    leaf_address: SocketAddr,
     process: Child,
 }
 
 impl Server {
-    /// Starts the server and waits until it listens. If `hub` is given, the server connects to it as a leaf node.
+    /// Starts the server and waits until it listens.
     pub async fn start(
         binary: &Path,
         options: JetStreamOptions,
         site: &Site,
-        hub: Option<&Self>,
+        role: Role<'_>,
         dir: &Path,
     ) -> Result<Self, BenchError> {
-        let store_dir = dir.join(site.region);
-        let (config, log) =
-            (dir.join(format!("{}.conf", site.region)), dir.join(format!("{}.log", site.region)));
-        let config_text = if hub.is_none() { HUB_CONFIG } else { LEAF_NODE_CONFIG };
+        let (name, config_text) = match role {
+            Role::Hub(_) => (site.region.to_owned(), HUB_CONFIG),
+            Role::Leaf(_) => (site.region.to_owned(), LEAF_NODE_CONFIG),
+            Role::Member { index, .. } => (format!("{}-{}", site.region, index + 1), CLUSTER_CONFIG),
+        };
+        let (config, log) = (dir.join(format!("{name}.conf")), dir.join(format!("{name}.log")));
         std::fs::write(&config, config_text).map_err(wrap_io_error("write a server's configuration"))?;
         let address = SocketAddr::new(site.address, site.free_port()?);
-        let leaf_node_address = SocketAddr::new(site.address, site.free_port()?);
         let mut command = site.command(binary, &log)?;
         command.arg("--config").arg(&config).envs(config_env_vars(
             options,
+            &name,
             address,
-            hub.map_or(leaf_node_address, |hub| hub.leaf_address),
-            &store_dir,
+            role,
+            &dir.join(&name),
         ));
         let mut process = command.spawn().map_err(wrap_io_error("start nats-server"))?;
         let listen_address: (IpAddr, u16) = (address.ip(), address.port());
         wait_until_listening(listen_address, &mut process, &log, DEFAULT_STEP_TIMEOUT).await?;
         let management_client = ManagementClient::connect(address).await?;
-        Ok(Self { address, management_client, site: site.clone(), leaf_address: leaf_node_address, process })
+        Ok(Self { name, address, management_client, site: site.clone(), process })
     }
 
     /// Returns the region name, which is also the JetStream domain.
@@ -71,7 +86,7 @@ impl Server {
 
     /// Returns the process, or `None` if it has exited.
     pub fn node_process(&self) -> Option<NodeProcess> {
-        self.process.id().map(|pid| NodeProcess { name: self.region().to_owned(), pid })
+        self.process.id().map(|pid| NodeProcess { name: self.name.clone(), pid })
     }
 
     /// Sends SIGTERM and waits for the process to exit.
@@ -88,45 +103,59 @@ impl Server {
 /// Returns the values of the config variables. Strings are quoted, because nats-server would read `2m` as two million.
 fn config_env_vars(
     options: JetStreamOptions,
+    name: &str,
     address: SocketAddr,
-    leaf_address: SocketAddr,
+    role: Role<'_>,
     store_dir: &Path,
-) -> [(&'static str, String); 6] {
+) -> Vec<(&'static str, String)> {
     let sync_interval = match options.sync_mode {
         JetStreamSyncMode::Lazy => "2m",
         JetStreamSyncMode::Always => "always",
     };
-    [
+    let mut variables = vec![
+        ("PEER_NAME", format!("\"{name}\"")),
         ("PEER_ADDRESS", format!("\"{}\"", address.ip())),
         ("PEER_PORT", address.port().to_string()),
         ("PEER_STORE", format!("\"{}\"", store_dir.display())),
         ("PEER_SYNC", format!("\"{sync_interval}\"")),
-        ("PEER_LEAF_PORT", leaf_address.port().to_string()),
-        ("PEER_LEAF_URL", format!("\"nats-leaf://{leaf_address}\"")),
-    ]
+    ];
+    match role {
+        Role::Hub(address) => variables.push(("PEER_LEAF_PORT", address.port().to_string())),
+        Role::Leaf(hub) => variables.push(("PEER_LEAF_URL", format!("\"nats-leaf://{hub}\""))),
+        Role::Member { index, routes } => {
+            let urls: Vec<String> = routes.iter().map(|route| format!("\"nats-route://{route}\"")).collect();
+            variables.push(("PEER_ROUTE_PORT", routes[index].port().to_string()));
+            variables.push(("PEER_ROUTES", format!("[{}]", urls.join(","))));
+        }
+    }
+    variables
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::site::Site;
 
     #[test]
     fn defines_all_config_variables_and_quotes_strings() {
         let address = SocketAddr::new(Site::loopback_sites("us").address, 4222);
-        let variables = config_env_vars(
-            JetStreamOptions { sync_mode: JetStreamSyncMode::Lazy },
-            address,
-            address,
-            Path::new("/store"),
-        );
-        let tokens = HUB_CONFIG.split(['$', '\n']).chain(LEAF_NODE_CONFIG.split(['$', '\n']));
-        for name in tokens.filter(|part| part.starts_with("PEER_")) {
-            let name = name.trim_end_matches(']');
-            assert!(variables.iter().any(|(defined, _)| *defined == name), "{name}");
-        }
-        for (name, value) in variables {
-            assert!(value.parse::<u16>().is_ok() || value.starts_with('"') && value.ends_with('"'), "{name}");
+        let (options, routes) = (JetStreamOptions { sync_mode: JetStreamSyncMode::Lazy }, [address]);
+        for (role, config) in [
+            (Role::Hub(address), HUB_CONFIG),
+            (Role::Leaf(address), LEAF_NODE_CONFIG),
+            (Role::Member { index: 0, routes: &routes }, CLUSTER_CONFIG),
+        ] {
+            let variables = config_env_vars(options, "us", address, role, Path::new("/store"));
+            for name in config.split(['$', '\n']).filter(|part| part.starts_with("PEER_")) {
+                let name = name.trim_end_matches(']');
+                assert!(variables.iter().any(|(defined, _)| *defined == name), "{name}");
+            }
+            for (name, value) in variables {
+                let value = value.trim_matches(['[', ']']);
+                assert!(
+                    value.parse::<u16>().is_ok() || value.starts_with('"') && value.ends_with('"'),
+                    "{name}"
+                );
+            }
         }
     }
 }

@@ -111,9 +111,25 @@ async fn detects_messages_discarded_before_mirroring() {
     jetstream.create_stream("late").await.unwrap();
     publish(&jetstream, "late", AckMode::Single).await;
     // An empty stream stands in for a mirror that has not started.
-    jetstream.server(1).unwrap().management_client.create_stream("late", "limits", None).await.unwrap();
+    jetstream.server(1).unwrap().management_client.create_stream("late", "limits", 1, None).await.unwrap();
     assert!(jetstream.mirrored_count("late").await.is_err());
     jetstream.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cluster_stores_batches_in_three_replicas() {
+    let Some(binary) = binary_or_skip("cluster_stores_batches_in_three_replicas") else {
+        return;
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let (options, site) =
+        (JetStreamOptions { sync_mode: JetStreamSyncMode::Always }, Site::loopback_sites("us"));
+    let jetstream =
+        JetStream::start_replicated(&binary, options, &site, dir.path().join("jetstream")).await.unwrap();
+    jetstream.create_stream("replicated").await.unwrap();
+    publish(&jetstream, "replicated", AckMode::Batched).await;
+    jetstream.verify_event_count("replicated", MESSAGE_COUNT).await.unwrap();
+    assert_eq!(jetstream.nodes().len(), 3);
 }
 
 #[tokio::test]

@@ -12,12 +12,15 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::server::JVM_START_STOP_TIMEOUT;
-use super::{BatchingMode, Publisher, Reader, Tuning, settings};
+use super::{BatchingMode, FlushPolicy, Publisher, Reader, Tuning, settings};
+use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
 use crate::plan::PARTITIONS_PER_STREAM;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Short, because the end of a measurement depends on it.
+const COUNT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A Kafka broker, or the Kafka listener of a Meridian node.
 pub struct Broker {
@@ -48,8 +51,17 @@ impl Broker {
     }
 
     /// Creates a topic and waits until its partitions have leaders.
-    pub async fn create_topic(&self, topic: &str) -> Result<(), BenchError> {
-        let new_topic = NewTopic::new(topic, PARTITIONS_PER_STREAM as i32, TopicReplication::Fixed(1));
+    pub async fn create_topic(
+        &self,
+        topic: &str,
+        replicas: usize,
+        flush: FlushPolicy,
+    ) -> Result<(), BenchError> {
+        let replication = TopicReplication::Fixed(replicas as i32);
+        let mut new_topic = NewTopic::new(topic, PARTITIONS_PER_STREAM as i32, replication);
+        if flush == FlushPolicy::EachMessage {
+            new_topic = new_topic.set("flush.messages", "1");
+        }
         let results = self.admin.create_topics(&[new_topic], &admin_options()).await?;
         results.into_iter().try_for_each(|result| result.map(drop).map_err(topic_error))?;
         // Wait until the topic is usable, because Kafka confirms its creation before its partitions have leaders.
@@ -75,17 +87,45 @@ impl Broker {
         spawn_blocking(move || {
             // Use a new client each time, because a client that queried the topic too early caches that the topic does
             // not exist.
-            let consumer: BaseConsumer = config.create()?;
-            let mut events = 0;
-            for partition in 0..PARTITIONS_PER_STREAM {
-                let (low_watermark, high_watermark) =
-                    consumer.fetch_watermarks(&topic, partition as i32, JVM_START_STOP_TIMEOUT)?;
-                events += high_watermark.abs_diff(low_watermark);
-            }
-            Ok(events)
+            count_events(&config.create::<BaseConsumer>()?, &topic)
         })
         .await?
     }
+
+    /// Waits until a topic has at least `events` events, and returns the time at which it had them. That time excludes
+    /// closing the client, which is slow.
+    pub async fn wait_until_stored(&self, topic: &str, events: u64) -> Result<Instant, BenchError> {
+        let (config, topic) = (settings::consumer_config(Tuning::Latency, self.address), topic.to_owned());
+        spawn_blocking(move || {
+            let consumer: BaseConsumer = config.create()?;
+            let (mut last_count, mut last_progress) = (0, Instant::now());
+            loop {
+                let count = count_events(&consumer, &topic)?;
+                if count >= events {
+                    return Ok(Instant::now());
+                }
+                if count > last_count {
+                    (last_count, last_progress) = (count, Instant::now());
+                } else if last_progress.elapsed() > DEFAULT_STEP_TIMEOUT {
+                    return Err(BenchError::other(format!(
+                        "topic {topic} stalled at {count} of {events} events"
+                    )));
+                }
+                std::thread::sleep(COUNT_POLL_INTERVAL);
+            }
+        })
+        .await?
+    }
+}
+
+fn count_events(consumer: &BaseConsumer, topic: &str) -> Result<u64, BenchError> {
+    let mut events = 0;
+    for partition in 0..PARTITIONS_PER_STREAM {
+        let (low_watermark, high_watermark) =
+            consumer.fetch_watermarks(topic, partition as i32, JVM_START_STOP_TIMEOUT)?;
+        events += high_watermark.abs_diff(low_watermark);
+    }
+    Ok(events)
 }
 
 fn admin_options() -> AdminOptions {

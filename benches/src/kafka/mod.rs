@@ -1,5 +1,5 @@
-//! Runs Apache Kafka for comparison: one node per region, and MirrorMaker 2 in the second. All processes are killed on
-//! drop.
+//! Runs Apache Kafka for comparison: one cluster per region, and MirrorMaker 2 in the second. All processes are killed
+//! on drop.
 
 mod broker;
 mod cluster;
@@ -40,7 +40,7 @@ const WARM_UP_TOPIC_EVENTS: (&str, u64) = ("warm-up", 50_000);
 /// Kafka deployment options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// Flush policy of every broker.
+    /// Flush policy of new topics and, at start-up, of every broker.
     pub flush_policy: FlushPolicy,
     /// Tuning of the clients and MirrorMaker 2.
     pub tuning: Tuning,
@@ -48,7 +48,8 @@ pub struct Options {
 
 /// One running Kafka cluster, or two with MirrorMaker 2. The processes are killed on drop.
 pub struct Kafka {
-    options: Options,
+    /// Applies to the topics and clients that are created from now on.
+    pub options: Options,
     dir: PathBuf,
     clusters: Vec<Cluster>,
     mirror_maker: Option<ConnectWorker>,
@@ -64,13 +65,15 @@ impl Kafka {
         jars: &Path,
         options: Options,
         sites: &[Site],
+        nodes_per_region: usize,
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
         std::fs::create_dir_all(&dir).map_err(wrap_io_error("create Kafka's directory"))?;
         let dir = dir.canonicalize().map_err(wrap_io_error("find Kafka's directory"))?;
         let (name, text) = settings::LOG4J;
         std::fs::write(dir.join(name), text).map_err(wrap_io_error("write how Kafka logs"))?;
-        let start_futures = sites.iter().map(|site| Cluster::start(site, options.flush_policy, jars, &dir));
+        let start_futures =
+            sites.iter().map(|site| Cluster::start(site, nodes_per_region, options.flush_policy, jars, &dir));
         let clusters = futures::future::try_join_all(start_futures).await?;
         let mirror_maker = match (sites, &clusters[..]) {
             ([_, site], [_, target]) => {
@@ -106,9 +109,9 @@ impl Kafka {
         self.delete_topic(stream).await
     }
 
-    /// Returns the processes, named us, eu and mm2.
+    /// Returns the processes, with names such as us-1 and mm2.
     pub fn nodes(&self) -> Vec<NodeProcess> {
-        let servers = self.clusters.iter().map(|cluster| &cluster.server);
+        let servers = self.clusters.iter().flat_map(|cluster| &cluster.servers);
         servers
             .chain(self.mirror_maker.iter().map(|mirror| &mirror.server))
             .filter_map(|server| server.node_process())
@@ -121,7 +124,7 @@ impl Kafka {
     /// Returns the error of a cluster or MirrorMaker 2.
     pub async fn create_topic(&self, stream: &str) -> Result<(), BenchError> {
         for cluster in &self.clusters {
-            cluster.broker.create_topic(stream).await?;
+            cluster.broker.create_topic(stream, cluster.servers.len(), self.options.flush_policy).await?;
         }
         let (Some(mirror), [source, target]) = (&self.mirror_maker, &self.clusters[..]) else {
             return Ok(());
@@ -148,7 +151,7 @@ impl Kafka {
         }
     }
 
-    /// Deletes a topic from all clusters, along with its connector.
+    /// Deletes a topic from all clusters, along with its connector, and waits until its disk space is free.
     ///
     /// # Errors
     /// Returns the error of a cluster or MirrorMaker 2.
@@ -159,7 +162,22 @@ impl Kafka {
         for cluster in &self.clusters {
             cluster.broker.delete_topic(stream).await?;
         }
+        let started = Instant::now();
+        while self.clusters.iter().any(|cluster| cluster.has_files_of(stream)) {
+            if started.elapsed() > DEFAULT_STEP_TIMEOUT {
+                return Err(BenchError::other(format!(
+                    "Kafka did not remove the files of deleted topic {stream}"
+                )));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
         Ok(())
+    }
+
+    /// Kills MirrorMaker 2 and the second cluster. The first cluster keeps running, and stays warm.
+    pub fn remove_second_region(&mut self) {
+        self.mirror_maker = None;
+        self.clusters.truncate(1);
     }
 
     /// Connects a publisher to the first cluster.
@@ -197,7 +215,7 @@ impl Kafka {
     ) -> Result<Workers, BenchError> {
         let acquire_mode = match self.options.tuning {
             Tuning::Latency => "record_limit",
-            Tuning::Throughput => "batch_optimized",
+            Tuning::Throughput | Tuning::Compression => "batch_optimized",
         };
         let settings = (workers, acquire_mode);
         Workers::start(site, self.broker(0)?.address, queue, settings, jars, &self.dir)
@@ -233,7 +251,7 @@ impl Kafka {
                 }
                 if stored_events > events || last_progress.elapsed() > DEFAULT_STEP_TIMEOUT {
                     return Err(BenchError::other(mismatch_message(
-                        cluster.server.name,
+                        cluster.region,
                         stream,
                         events,
                         stored_events,
@@ -253,8 +271,8 @@ impl Kafka {
         if let Some(mirror) = self.mirror_maker {
             mirror.server.shutdown().await?;
         }
-        for cluster in self.clusters {
-            cluster.server.shutdown().await?;
+        for server in self.clusters.into_iter().flat_map(|cluster| cluster.servers) {
+            server.shutdown().await?;
         }
         std::fs::remove_dir_all(&self.dir).map_err(wrap_io_error("remove Kafka's directory"))
     }

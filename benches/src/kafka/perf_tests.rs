@@ -76,7 +76,7 @@ impl KafkaPerfTools {
                 .split(' '),
         );
         let child = command.spawn().map_err(wrap_io_error("start java; is a Java 17 or later installed?"))?;
-        let mut tool = JvmProcess { name: tool_class, child, log_path };
+        let mut tool = JvmProcess { name: tool_class.to_owned(), child, log_path };
         let wait_result = timeout(JVM_START_STOP_TIMEOUT, tool.child.wait()).await;
         let succeeded = matches!(wait_result, Ok(Ok(status)) if status.success());
         let output = std::fs::read_to_string(&tool.log_path)

@@ -19,8 +19,8 @@ pub const JVM_START_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// A running JVM, which is killed on drop.
 #[derive(Debug)]
 pub struct JvmProcess {
-    /// Process name, such as us, eu or mm2.
-    pub name: &'static str,
+    /// Process name, such as us-1 or mm2.
+    pub name: String,
     pub child: Child,
     /// File that receives stdout and stderr.
     pub log_path: PathBuf,
@@ -28,7 +28,7 @@ pub struct JvmProcess {
 
 impl JvmProcess {
     pub fn start(
-        name: &'static str,
+        name: &str,
         site: &Site,
         dir: &Path,
         jars: &Path,
@@ -40,12 +40,12 @@ impl JvmProcess {
         let mut command = site.command("java", &log_path)?;
         command.args(jvm_args(heap_options, dir, jars, main_class)).arg(properties);
         let child = command.spawn().map_err(wrap_io_error("start java; is a Java 17 or later installed?"))?;
-        Ok(Self { name, child, log_path })
+        Ok(Self { name: name.to_owned(), child, log_path })
     }
 
     /// Returns the process, or `None` if it has exited.
     pub fn node_process(&self) -> Option<NodeProcess> {
-        self.child.id().map(|pid| NodeProcess { name: self.name.to_owned(), pid })
+        self.child.id().map(|pid| NodeProcess { name: self.name.clone(), pid })
     }
 
     /// Returns the last 40 lines of the log.

@@ -9,6 +9,7 @@ use serde_json::{Map, Value};
 use super::{BatchingMode, FlushPolicy, Tuning};
 
 const BROKER_TEMPLATE: &str = include_str!("../../peers/kafka/broker.properties");
+const REPLICATED_TEMPLATE: &str = include_str!("../../peers/kafka/replicated.properties");
 const CONNECT_TEMPLATE: &str = include_str!("../../peers/kafka/connect.properties");
 const MIRROR_TEMPLATE: &str = include_str!("../../peers/kafka/mm2-common.properties");
 const MIRROR_LATENCY_OVERRIDES: &str = include_str!("../../peers/kafka/mm2-latency.properties");
@@ -70,6 +71,13 @@ pub fn broker_properties(
     )
 }
 
+/// Returns the properties to append for node `node_id` of a cluster. `controllers` are in the order of their node IDs,
+/// which start at 1.
+pub fn replicated_properties(node_id: usize, controllers: &[SocketAddr]) -> String {
+    let voters: Vec<String> = (1..).zip(controllers).map(|(id, address)| format!("{id}@{address}")).collect();
+    fill_template(REPLICATED_TEMPLATE, &[("NODE_ID", &*node_id.to_string()), ("VOTERS", &*voters.join(","))])
+}
+
 /// Returns the content of the Connect worker's properties file.
 pub fn connect_properties(target: SocketAddr, rest_address: SocketAddr) -> String {
     fill_template(CONNECT_TEMPLATE, &[("TARGET", &target.to_string()), ("REST", &rest_address.to_string())])
@@ -79,13 +87,19 @@ pub fn connect_properties(target: SocketAddr, rest_address: SocketAddr) -> Strin
 pub fn connector_config(tuning: Tuning, source: SocketAddr, target: SocketAddr, topic: &str) -> Value {
     let tuning_overrides = match tuning {
         Tuning::Latency => MIRROR_LATENCY_OVERRIDES,
-        Tuning::Throughput => MIRROR_THROUGHPUT_OVERRIDES,
+        Tuning::Throughput | Tuning::Compression => MIRROR_THROUGHPUT_OVERRIDES,
     };
     let substitutions =
         [("SOURCE", &*source.to_string()), ("TARGET", &*target.to_string()), ("TOPIC", topic)];
+    let compression = format!("producer.override.compression.type={}", compression_type(tuning));
     parse_properties(
-        &[fill_template(MIRROR_TEMPLATE, &substitutions), tuning_overrides.to_owned()].join("\n"),
+        &[fill_template(MIRROR_TEMPLATE, &substitutions), tuning_overrides.to_owned(), compression]
+            .join("\n"),
     )
+}
+
+fn compression_type(tuning: Tuning) -> &'static str {
+    if tuning == Tuning::Compression { "lz4" } else { "none" }
 }
 
 /// Returns the producer config.
@@ -97,9 +111,7 @@ pub fn producer_config(tuning: Tuning, mode: BatchingMode, broker: SocketAddr) -
         // Events that arrive while a request is in flight form the next request.
         (BatchingMode::Batched | BatchingMode::MaxBatchBytes(_), Tuning::Latency) => ("0", "10000", "100000"),
         // These are librdkafka's defaults. The Java client has used the same linger since Kafka 4.0.
-        (BatchingMode::Batched | BatchingMode::MaxBatchBytes(_), Tuning::Throughput) => {
-            ("5", "10000", "100000")
-        }
+        (BatchingMode::Batched | BatchingMode::MaxBatchBytes(_), _) => ("5", "10000", "100000"),
     };
     let batch_bytes = match mode {
         BatchingMode::MaxBatchBytes(bytes) => bytes,
@@ -109,7 +121,7 @@ pub fn producer_config(tuning: Tuning, mode: BatchingMode, broker: SocketAddr) -
     config
         .set("acks", "all")
         .set("enable.idempotence", "true")
-        .set("compression.type", "none")
+        .set("compression.type", compression_type(tuning))
         .set("linger.ms", linger_ms)
         .set("batch.num.messages", max_batch_events)
         .set("batch.size", batch_bytes.to_string())
@@ -136,7 +148,7 @@ pub fn consumer_config(tuning: Tuning, broker: SocketAddr) -> ClientConfig {
         // By default the client backs off for a whole second when its queue is full.
         .set("fetch.queue.backoff.ms", "1")
         .set("queued.max.messages.kbytes", "131072");
-    if tuning == Tuning::Throughput {
+    if tuning != Tuning::Latency {
         config.set("max.partition.fetch.bytes", "8388608");
     }
     config
@@ -195,6 +207,12 @@ mod tests {
     }
 
     #[test]
+    fn replicated_config_names_all_voters() {
+        let text = replicated_properties(2, &[addr("127.0.0.1:1"), addr("127.0.0.1:2")]);
+        assert!(text.contains("node.id=2\ncontroller.quorum.voters=1@127.0.0.1:1,2@127.0.0.1:2\n"), "{text}");
+    }
+
+    #[test]
     fn connector_config_mirrors_one_topic() {
         let config_for = |tuning| connector_config(tuning, addr("10.0.0.1:1"), addr("10.0.0.2:2"), "row-1");
         let (latency, throughput) = (config_for(Tuning::Latency), config_for(Tuning::Throughput));
@@ -203,6 +221,8 @@ mod tests {
         assert_eq!(latency["target.cluster.bootstrap.servers"], "10.0.0.2:2");
         assert_eq!(latency["producer.override.linger.ms"], "0");
         assert_ne!(latency["producer.override.linger.ms"], throughput["producer.override.linger.ms"]);
+        assert_eq!(throughput["producer.override.compression.type"], "none");
+        assert_eq!(config_for(Tuning::Compression)["producer.override.compression.type"], "lz4");
         assert!(!latency.to_string().contains('@'));
     }
 

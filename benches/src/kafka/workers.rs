@@ -55,7 +55,7 @@ impl Workers {
         let (Some(stdin), Some(child_stdout)) = (child.stdin.take(), child.stdout.take()) else {
             return Err(BenchError::other("Kafka's workers have no input or no output"));
         };
-        let server = JvmProcess { name: "workers", child, log_path };
+        let server = JvmProcess { name: "workers".to_owned(), child, log_path };
         Ok(Self { server, stdin, stdout: BufReader::new(child_stdout).lines() })
     }
 

@@ -7,12 +7,9 @@ use super::turns::{self, AckLatency, Throughput, median};
 use crate::error::BenchError;
 use crate::figures::{Figure, WorkloadScale};
 use crate::kafka::{BatchingMode, KafkaPerfTools};
-use crate::limits::SyncRate;
-use crate::plan::VALUE_BYTES;
-use crate::text::{format_count, format_mib, format_ms};
+use crate::latency::Quantiles;
+use crate::text::{format_count, format_ms};
 
-/// Seconds measured in each repetition of a full-speed load.
-const FULL_SPEED_LOAD_SECS: f64 = 2.0;
 /// Seconds measured in each repetition of a fixed-rate load.
 const FIXED_RATE_SECS: f64 = 3.0;
 /// Fixed-rate loads that both Meridian and Kafka sustain easily, as (events per second, batching mode, label). The
@@ -24,9 +21,8 @@ const PACED_LOADS: [(u64, BatchingMode, &str); 2] = [
 /// Number of events in each run of Kafka's performance tools.
 const PERF_TOOL_EVENT_COUNT: u64 = 400_000;
 
-// Each time budget covers all repetitions of one comparison. The budgets, start-up and warm-up together take about six
+// Each time budget covers all repetitions of one comparison. The budgets, start-up and warm-up together take about five
 // minutes.
-const LIBRDKAFKA_TIME_BUDGET: Duration = Duration::from_secs(45);
 const LATENCY_TIME_BUDGET: Duration = Duration::from_secs(30);
 const KAFKA_TOOLS_TIME_BUDGET: Duration = Duration::from_secs(150);
 
@@ -38,36 +34,9 @@ pub struct Comparisons<'a> {
 }
 
 impl Comparisons<'_> {
-    /// Measures librdkafka's produce and consume rates, and compares the produce rate with large raw disk writes.
-    pub async fn compare_throughput(&self, disk: &SyncRate) -> Result<Vec<Figure>, BenchError> {
-        let run_turn = async |server: &TestServer<'_>| {
-            let (produced, consumed) = server
-                .produce_and_consume(
-                    BatchingMode::Batched,
-                    None,
-                    self.scale.scaled_duration(FULL_SPEED_LOAD_SECS),
-                )
-                .await?;
-            Ok((Throughput::new(produced.rate, produced.events, &produced.usage), consumed))
-        };
-        let results = turns::run_alternating_turns(&self.servers, LIBRDKAFKA_TIME_BUDGET, run_turn).await?;
-        let bytes_per_sec = median(&results[0], |(produced, _)| produced.events_per_sec) * VALUE_BYTES as f64;
-        Ok(vec![
-            turns::throughput_figure("events that librdkafka produces a second", &results, |turn| turn.0),
-            Figure {
-                label: "the same, beside what the disk writes and syncs".to_owned(),
-                measured_text: format!("{} MiB", format_mib(bytes_per_sec)),
-                baseline_text: format!("{} MiB", format_mib(disk.rate)),
-                checked_value: bytes_per_sec / disk.rate,
-                target_bound: None,
-            },
-            turns::throughput_figure("events that librdkafka consumes a second", &results, |turn| turn.1),
-        ])
-    }
-
     /// Measures the latency from an event's scheduled send time to its ack. Also compares the latency of unbatched
-    /// events with that of small raw disk writes.
-    pub async fn compare_latency(&self, disk: &SyncRate) -> Result<Vec<Figure>, BenchError> {
+    /// events with `disk`, the latency of a synced 4 KiB write.
+    pub async fn compare_latency(&self, disk: &Quantiles) -> Result<Vec<Figure>, BenchError> {
         let mut figures = Vec::new();
         for (rate, mode, batching) in PACED_LOADS {
             let run_turn = async |server: &TestServer<'_>| {
@@ -91,14 +60,10 @@ impl Comparisons<'_> {
             if mode == BatchingMode::Single {
                 let p99_micros = median(&results[0], |latency| latency.p99_micros as f64);
                 figures.push(Figure {
-                    label: format!("the same, beside a write of {} KiB and its sync", disk.bytes >> 10),
+                    label: "the same, beside a write of 4 KiB and its sync".to_owned(),
                     measured_text: format!("{} ms", format_ms(p99_micros as u64)),
-                    baseline_text: format!(
-                        "{} ms (p50 {})",
-                        format_ms(disk.took.p99),
-                        format_ms(disk.took.p50)
-                    ),
-                    checked_value: p99_micros / disk.took.p99.max(1) as f64,
+                    baseline_text: format!("{} ms (p50 {})", format_ms(disk.p99), format_ms(disk.p50)),
+                    checked_value: p99_micros / disk.p99.max(1) as f64,
                     target_bound: None,
                 });
             }

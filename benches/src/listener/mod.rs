@@ -8,24 +8,20 @@ mod connections;
 mod test_server;
 mod turns;
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use tokio::task::spawn_blocking;
-
 use self::comparisons::Comparisons;
-use self::test_server::TestServer;
+pub use self::test_server::TestServer;
+use crate::disk_baseline::{self, WARM_UP_BYTES};
 use crate::error::{BenchError, wrap_io_error};
 use crate::figures::FigureSet;
 use crate::kafka::{Broker, Kafka, Options};
 use crate::meridian::MeridianCluster;
-use crate::plan::{FlushPolicy, SecurityMode, SystemUnderTest, Topology, Tuning};
-use crate::run::WARM_UP_BYTES;
+use crate::plan::{DiskSpace, FlushPolicy, SecurityMode, SystemUnderTest, Topology, Tuning};
 use crate::site::{self, Site};
-use crate::{disk_baseline, limits};
 
 const CONNECTIONS_BENCHMARK: &str = "connections";
-const BENCHMARK_NAMES: [&str; 4] = [CONNECTIONS_BENCHMARK, "librdkafka", "latency", "tools"];
+const BENCHMARK_NAMES: [&str; 3] = [CONNECTIONS_BENCHMARK, "latency", "tools"];
 const KAFKA_OPTIONS: Options = Options { flush_policy: FlushPolicy::Default, tuning: Tuning::Throughput };
 /// Maximum warm-up time in seconds, for Meridian and for Kafka. Meridian's is short because it has no JIT compiler to
 /// warm up.
@@ -43,20 +39,8 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
     let (dir, sites) = (figures.bench_runner().dir.to_owned(), site::loopback_sites(Topology::SingleNode));
 
     connections::raise_open_file_limit()?;
-    let address = SocketAddr::new(sites[0].address, sites[0].free_port()?);
-    // Without security, `[listen]` is the last table of the config, so this line extends it.
-    let listen_setting = format!("kafka = \"{address}\"\n");
-    let (binary, node_dir) = (figures.bench_runner().binaries.meridian_path(), dir.join("meridian"));
-    let cluster = MeridianCluster::start_with(
-        binary,
-        SecurityMode::Off,
-        Topology::SingleNode,
-        &sites,
-        node_dir,
-        &listen_setting,
-    )
-    .await?;
-    let listener = Broker::new(address)?;
+    let binary = figures.bench_runner().binaries.meridian_path();
+    let (cluster, listener) = start_node(binary, &sites[0], dir.join("meridian")).await?;
     let meridian_server = TestServer::new("meridian", &listener, cluster.nodes(), &dir);
     // Measure the memory per connection first. After another benchmark, new connections could reuse the memory that it
     // freed, which would hide their cost.
@@ -74,6 +58,25 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
     Ok(figures.finish())
 }
 
+/// Starts one Meridian node with a Kafka listener, and returns a client of that listener.
+///
+/// # Errors
+/// Fails if the node does not start.
+pub async fn start_node(
+    binary: &Path,
+    site: &Site,
+    dir: PathBuf,
+) -> Result<(MeridianCluster, Broker), BenchError> {
+    let address = site.free_addresses(1)?[0];
+    // Without security, `[listen]` is the last table of the config, so this line extends it.
+    let setting = format!("kafka = \"{address}\"\n");
+    let sites = std::slice::from_ref(site);
+    let cluster =
+        MeridianCluster::start_with(binary, SecurityMode::Off, Topology::SingleNode, sites, dir, &setting)
+            .await?;
+    Ok((cluster, Broker::new(address)?))
+}
+
 /// Runs the comparisons. Both servers stay up throughout, so that Kafka is warmed up only once.
 async fn compare_with_kafka(
     figures: &mut FigureSet,
@@ -84,10 +87,10 @@ async fn compare_with_kafka(
     let (scale, jars) = (figures.scale, figures.bench_runner().binaries.kafka_jars()?.to_owned());
     eprintln!("warming up, and measuring what the disk can do");
     disk_baseline::warm_up(dir, scale.scale_count(WARM_UP_BYTES)).await?;
-    let disk_dir = dir.to_owned();
-    let [small_writes, _, large_writes] =
-        spawn_blocking(move || limits::measure_disk(&disk_dir, scale.scaled_duration(1.0))).await??;
-    let kafka = Kafka::start(&jars, KAFKA_OPTIONS, sites, dir.join("kafka")).await?;
+    let small_writes =
+        disk_baseline::measure_writes(dir, 4 << 10, DiskSpace::Overwritten, scale.scaled_duration(1.0));
+    let small_writes = small_writes.await?.ack.unwrap_or_default();
+    let kafka = Kafka::start(&jars, KAFKA_OPTIONS, sites, 1, dir.join("kafka")).await?;
     let servers = [meridian_server, TestServer::new("kafka", kafka.broker(0)?, kafka.nodes(), dir)];
     for (server, seconds) in servers.iter().zip(WARM_UP_LIMITS_SECS) {
         server.warm_up(scale.scaled_duration(seconds)).await?;
@@ -96,7 +99,6 @@ async fn compare_with_kafka(
     for name in figures.selected_names.clone().into_iter().filter(|name| *name != CONNECTIONS_BENCHMARK) {
         eprintln!("{name}");
         figures.add(match name {
-            "librdkafka" => comparisons.compare_throughput(&large_writes).await?,
             "latency" => comparisons.compare_latency(&small_writes).await?,
             _ => comparisons.compare_perf_tools(&kafka.perf_test_runner(&sites[0], &jars)).await?,
         });

@@ -2,24 +2,23 @@
 //! exactly the acknowledged events.
 
 use std::cell::Cell;
-use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 
 use super::turns::Throughput;
 use crate::ack_tracker::AckTracker;
 use crate::cluster::{Reader, Sender};
-use crate::error::{BenchError, wrap_io_error};
+use crate::disk_baseline::sync_file_system;
+use crate::error::BenchError;
 use crate::kafka::{BatchingMode, Broker};
 use crate::measure::build_outcome;
 use crate::pace::LoadClock;
-use crate::plan::{BatchMode, BenchTimings, PublishLoad, Topology, Tuning};
+use crate::plan::{BatchMode, BenchTimings, FlushPolicy, PublishLoad, Topology, Tuning};
 use crate::record::CaseOutcome;
-use crate::usage::{CpuSnapshot, NodeProcess, ResourceUsage};
+use crate::usage::{CpuSnapshot, NodeProcess, ResourceUsage, announce_phase};
 use crate::warm::WarmUp;
 use crate::{load, read};
 
@@ -53,7 +52,7 @@ impl<'a> TestServer<'a> {
     /// Creates a topic. Topics are never deleted, because the clean-up would run during a later measurement.
     pub async fn new_topic(&self) -> Result<String, BenchError> {
         let topic = format!("load-{}", self.next_topic_number.replace(self.next_topic_number.get() + 1));
-        self.broker.create_topic(&topic).await?;
+        self.broker.create_topic(&topic, 1, FlushPolicy::Default).await?;
         Ok(topic)
     }
 
@@ -92,21 +91,34 @@ impl<'a> TestServer<'a> {
         measured_duration: Duration,
     ) -> Result<(CaseOutcome, Throughput), BenchError> {
         let topic = self.new_topic().await?;
-        let timings = BenchTimings {
-            warm_up_period: LOAD_WARM_UP,
-            measured_period: measured_duration,
-            ..BenchTimings::QUICK
-        };
-        // The batch mode of `load` is unused here, because the publisher is created with `mode`.
         let load = PublishLoad { target_rate, ..PublishLoad::at_full_speed(BatchMode::Batched, None) };
+        self.run_load(&topic, mode, load, measured_duration).await
+    }
+
+    /// Like [`TestServer::produce_and_consume`], on an existing empty topic. `mode` overrides the load's batching.
+    ///
+    /// # Errors
+    /// Fails if an event is rejected, lost or duplicated.
+    pub async fn run_load(
+        &self,
+        topic: &str,
+        mode: BatchingMode,
+        load: PublishLoad,
+        measured_period: Duration,
+    ) -> Result<(CaseOutcome, Throughput), BenchError> {
+        let timings = BenchTimings { warm_up_period: LOAD_WARM_UP, measured_period, ..BenchTimings::QUICK };
         let tracker = Arc::new(AckTracker::new(timings, None));
         let publisher =
-            self.broker.connect_publisher(&topic, Tuning::Throughput, mode, Arc::clone(&tracker)).await?;
+            self.broker.connect_publisher(topic, Tuning::Throughput, mode, Arc::clone(&tracker)).await?;
+        announce_phase("publish", &self.nodes);
         let (published, usage) = self
             .run_measuring_resource_usage(load::publish(Sender::Kafka(publisher), load, timings, tracker))
             .await?;
-        self.verify_and_sync(&topic, published.total_acked).await?;
-        let consume_rate = self.consume(&topic, published.total_acked).await?;
+        announce_phase("end", &[]);
+        self.verify_and_sync(topic, published.total_acked).await?;
+        announce_phase("consume", &self.nodes);
+        let consume_rate = self.consume(topic, published.total_acked).await?;
+        announce_phase("end", &[]);
         Ok((build_outcome(&timings, Topology::SingleNode, load, &published, None, usage), consume_rate))
     }
 
@@ -149,8 +161,6 @@ impl<'a> TestServer<'a> {
                 self.name
             )));
         }
-        let dir = File::open(self.dir).map_err(wrap_io_error("open the servers' directory"))?;
-        let sync_result = spawn_blocking(move || rustix::fs::syncfs(dir)).await?;
-        sync_result.map_err(|error| wrap_io_error("write out the page cache")(error.into()))
+        sync_file_system(self.dir).await
     }
 }

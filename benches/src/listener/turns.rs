@@ -16,7 +16,7 @@ const REPETITIONS: u32 = 3;
 pub struct Throughput {
     pub events_per_sec: f64,
     /// Server CPU seconds per event. This distinguishes the servers even when the client is the bottleneck.
-    cpu_secs_per_event: f64,
+    pub cpu_secs_per_event: f64,
 }
 
 impl Throughput {

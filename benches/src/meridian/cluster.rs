@@ -18,10 +18,10 @@ use crate::plan::{PARTITIONS_PER_STREAM, SecurityMode, Topology};
 use crate::site::Site;
 use crate::usage::NodeProcess;
 
+/// Short, because a restart is timed until its events can be counted.
+const READ_BACK_INTERVAL: Duration = Duration::from_millis(5);
 const CREATE_CONCURRENCY: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Number of nodes in the `ThreeNodes` topology.
-const REPLICATED_REGION_NODES: usize = 3;
 
 /// A running Meridian cluster.
 pub struct MeridianCluster {
@@ -69,7 +69,7 @@ impl MeridianCluster {
         dir: PathBuf,
         settings: &str,
     ) -> Result<Self, BenchError> {
-        let nodes_per_region = if topology == Topology::ThreeNodes { REPLICATED_REGION_NODES } else { 1 };
+        let nodes_per_region = topology.node_count() / topology.regions().len();
         let node_sites = sites.iter().flat_map(|site| std::iter::repeat_n(site, nodes_per_region));
         let mut node_specs: Vec<NodeSpec> = (1..)
             .zip(node_sites)
@@ -229,6 +229,29 @@ impl MeridianCluster {
     pub async fn mirrored_event_count(&self, stream: &str) -> Result<u64, BenchError> {
         let lanes = self.regions[1].client.admin().list_lanes(stream).await?;
         Ok(lanes.iter().map(|lane| lane.end.0).sum())
+    }
+
+    /// Waits until every region stores exactly `events` events of `stream`.
+    ///
+    /// # Errors
+    /// Fails if a region has more, or does not get them all in time.
+    pub async fn verify_count(&self, stream: &str, events: u64) -> Result<(), BenchError> {
+        let started = Instant::now();
+        for (index, region) in self.regions.iter().enumerate() {
+            loop {
+                let stored = self.stored_count(index, stream).await?;
+                if stored == events {
+                    break;
+                }
+                if stored > events || started.elapsed() > DEFAULT_STEP_TIMEOUT {
+                    let message =
+                        format!("stream {stream}: {events} acknowledged, but {} has {stored}", region.name);
+                    return Err(BenchError::other(message));
+                }
+                sleep(READ_BACK_INTERVAL).await;
+            }
+        }
+        Ok(())
     }
 
     /// Waits until the stored bytes of `stream` are equal in all regions. Events removed by retention count as present.

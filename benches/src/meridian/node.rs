@@ -127,20 +127,12 @@ impl Node {
     /// Waits until the node reports that it is ready.
     ///
     /// # Errors
-    /// Fails if the node exits or the wait times out.
+    /// Fails if the node exits or the wait times out. The error includes the node's logs.
     pub async fn wait_until_ready(&mut self) -> Result<(), BenchError> {
-        self.wait_until_ready_within(DEFAULT_STEP_TIMEOUT).await
-    }
-
-    /// Waits up to `max_wait` until the node is ready.
-    ///
-    /// # Errors
-    /// The node exits, or is not ready within `max_wait`. The error includes the node's logs.
-    pub async fn wait_until_ready_within(&mut self, max_wait: Duration) -> Result<(), BenchError> {
         let started = Instant::now();
         while !is_ready(&self.spec.address(2)).await {
             let status = self.process.try_wait().map_err(wrap_io_error("ask after a node"))?;
-            if status.is_some() || started.elapsed() > max_wait {
+            if status.is_some() || started.elapsed() > DEFAULT_STEP_TIMEOUT {
                 return Err(BenchError::other(format!(
                     "a node did not come up; output:\n{}",
                     read_logs(&self.dir)

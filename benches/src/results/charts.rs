@@ -3,206 +3,139 @@
 use plotters::coord::ranged1d::ValueFormatter;
 use plotters::prelude::*;
 
-use super::evaluation::{median, metric_value, valid_outcomes};
-use super::format_number;
+use super::evaluation::{RowTrials, median};
 use crate::error::BenchError;
 use crate::latency::Quantiles;
-use crate::plan::{
-    Benchmark, FlushPolicy, JetStreamSyncMode, Metric, SecurityMode, SystemUnderTest, Tuning, Workload,
-};
+use crate::plan::{Benchmark, Case, Metric, SystemUnderTest, Workload};
 use crate::record::CaseRecord;
+use crate::text::format_number;
 
-const CHART_WIDTH_PX: u32 = 900;
-const BAR_HEIGHT_PX: u32 = 26;
+const CHART_WIDTH_PX: u32 = 760;
+const BAR_HEIGHT_PX: u32 = 28;
 const MARGIN_PX: u32 = 20;
-const LABEL_WIDTH_PX: u32 = 330;
-/// Meridian's colour.
-const BLUE: RGBColor = RGBColor(31, 119, 180);
-const MERIDIAN_SHADES: [RGBColor; 5] = [
-    RGBColor(31, 119, 180),
-    RGBColor(106, 174, 214),
-    RGBColor(8, 48, 107),
-    RGBColor(0, 150, 136),
-    RGBColor(127, 127, 127),
-];
+const LABEL_WIDTH_PX: u32 = 220;
+/// With fewer bars, the table says it all.
+const MIN_BARS: usize = 3;
+/// Two shades for each system. Blue, orange and grey are distinguishable with any form of colour blindness.
+const MERIDIAN_COLOURS: [RGBColor; 2] = [RGBColor(0, 114, 178), RGBColor(86, 180, 233)];
+const JETSTREAM_COLOURS: [RGBColor; 2] = [RGBColor(213, 94, 0), RGBColor(230, 159, 0)];
+const KAFKA_COLOURS: [RGBColor; 2] = [RGBColor(80, 80, 80), RGBColor(150, 150, 150)];
 
-/// Returns the chart colour of the case at `index`. Each benchmarked system has a fixed colour. If all cases use
-/// Meridian, they get different shades instead.
-fn case_colour(row: &Benchmark, index: usize) -> RGBColor {
-    let is_meridian_only = row.cases.iter().all(|case| matches!(case.system, SystemUnderTest::Meridian(_)));
-    match row.cases[index].system {
-        SystemUnderTest::Meridian(_) if is_meridian_only => MERIDIAN_SHADES[index % MERIDIAN_SHADES.len()],
-        SystemUnderTest::Meridian(SecurityMode::Off) => BLUE,
-        SystemUnderTest::Meridian(SecurityMode::On) => MERIDIAN_SHADES[1],
-        SystemUnderTest::JetStream(JetStreamSyncMode::Lazy) => RGBColor(214, 39, 40),
-        SystemUnderTest::JetStream(JetStreamSyncMode::Always) => RGBColor(150, 20, 60),
-        SystemUnderTest::Kafka(FlushPolicy::Default, Tuning::Throughput) => RGBColor(44, 160, 44),
-        SystemUnderTest::Kafka(FlushPolicy::Default, Tuning::Latency) => RGBColor(140, 190, 60),
-        SystemUnderTest::Kafka(FlushPolicy::EachMessage, _) => RGBColor(20, 90, 40),
+/// Returns the cases that publish and have results, each with its colour.
+fn plotted_cases<'a>(row: &'a Benchmark, trials: RowTrials<'_>) -> Vec<(&'a Case, RGBColor)> {
+    let mut cases: Vec<(&Case, RGBColor)> = Vec::new();
+    for case in &row.cases {
+        let [dark, light] = match case.system {
+            SystemUnderTest::Meridian(_) => MERIDIAN_COLOURS,
+            SystemUnderTest::JetStream(_) => JETSTREAM_COLOURS,
+            SystemUnderTest::Kafka(..) => KAFKA_COLOURS,
+        };
+        if matches!(case.workload, Workload::Publish(_)) && !trials.outcomes(&case.name).is_empty() {
+            let follows_dark = cases.last().is_some_and(|(_, colour)| *colour == dark);
+            cases.push((case, if follows_dark { light } else { dark }));
+        }
     }
+    cases
 }
 
-/// A rendered SVG chart.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Chart {
-    /// File name, without the directory.
-    pub name: String,
-    pub title: String,
-    pub svg: String,
+/// Returns whether the benchmark has enough results for a chart.
+pub fn has_chart(row: &Benchmark, records: &[CaseRecord]) -> bool {
+    let cases = plotted_cases(row, RowTrials { row: row.name, records });
+    cases.len() >= if row.cases[0].is_paced() { 2 } else { MIN_BARS }
 }
 
-/// Draws every chart for which there are results.
+/// Draws latency by percentile for a benchmark at a fixed rate, and throughput for any other.
 ///
 /// # Errors
 /// Fails if drawing fails.
-pub fn draw_charts(rows: &[Benchmark], records: &[CaseRecord]) -> Result<Vec<Chart>, BenchError> {
-    let is_growth_benchmark = |row: &&Benchmark| row.name.starts_with("growth-");
-    let is_max_rate = |row: &&Benchmark| {
-        row.cases
-            .iter()
-            .any(|case| matches!(case.workload, Workload::Publish(load) if load.target_rate.is_none()))
-    };
-    let mut charts = Vec::new();
-    let throughput_rows: Vec<&Benchmark> = rows.iter().filter(is_max_rate).collect();
-    charts.extend(draw_bar_chart(
-        "throughput",
-        "Events a second, median of turns",
-        &throughput_rows,
-        Metric::EventRate,
-        records,
-    )?);
-    let growth_rows: Vec<&Benchmark> = rows.iter().filter(is_growth_benchmark).collect();
-    charts.extend(draw_bar_chart(
-        "growth",
-        "Ack p99 in ms as things grow, median of turns",
-        &growth_rows,
-        Metric::AckP99,
-        records,
-    )?);
-    for row in rows.iter().filter(|row| row.name.contains("lag-") || row.name.ends_with("-lag")) {
-        charts.extend(latency_chart(row, records)?);
-    }
-    Ok(charts)
+pub fn draw(row: &Benchmark, records: &[CaseRecord]) -> Result<String, BenchError> {
+    let trials = RowTrials { row: row.name, records };
+    if row.cases[0].is_paced() { latency_chart(row, trials) } else { bar_chart(row, trials) }
 }
 
-/// Draws one bar per case, grouped by row. Returns `None` if nothing was measured.
-fn draw_bar_chart(
-    name: &str,
-    title: &str,
-    benchmarks: &[&Benchmark],
-    metric: Metric,
-    records: &[CaseRecord],
-) -> Result<Option<Chart>, BenchError> {
-    let mut bars = Vec::new();
-    for row in benchmarks {
-        // Raw disk cases have no event rate.
-        let cases =
-            row.cases.iter().enumerate().filter(|(_, case)| matches!(case.workload, Workload::Publish(_)));
-        for (index, case) in cases {
-            let values = valid_outcomes(row.name, &case.name, records)
-                .filter_map(|(_, outcome)| metric_value(metric, outcome));
-            if let Some(median_value) = median(values.collect()) {
-                bars.push((format!("{}: {}", row.name, case.name), median_value, case_colour(row, index)));
-            }
-        }
-    }
-    let max_bar_value = bars.iter().map(|(_, value, _)| *value).fold(0.0, f64::max);
-    if max_bar_value <= 0.0 {
-        return Ok(None);
-    }
+fn bar_chart(row: &Benchmark, trials: RowTrials<'_>) -> Result<String, BenchError> {
+    let to_bar = |(case, colour): (&Case, RGBColor)| {
+        (case.label(), trials.median(&case.name, Metric::EventRate).unwrap_or_default(), colour)
+    };
+    let bars: Vec<_> = plotted_cases(row, trials).into_iter().map(to_bar).collect();
+    let max_value = bars.iter().map(|(_, value, _)| *value).fold(1.0, f64::max);
     let height = BAR_HEIGHT_PX * bars.len() as u32 + 3 * MARGIN_PX;
-    let svg = render_svg((CHART_WIDTH_PX, height), |area| {
-        area.draw(&Text::new(
-            title.to_owned(),
-            (MARGIN_PX as i32, MARGIN_PX as i32 / 2),
-            ("sans-serif", 17),
-        ))?;
-        let width = f64::from(CHART_WIDTH_PX - LABEL_WIDTH_PX - 6 * MARGIN_PX);
+    render_svg((CHART_WIDTH_PX, height), |area| {
+        let title = format!("{}, events/s", row.title);
+        area.draw(&Text::new(title, (MARGIN_PX as i32, MARGIN_PX as i32 / 2), ("sans-serif", 19)))?;
+        let width = f64::from(CHART_WIDTH_PX - LABEL_WIDTH_PX - 5 * MARGIN_PX);
         for (index, (label, value, colour)) in bars.iter().enumerate() {
-            let bar_top_px = (2 * MARGIN_PX + BAR_HEIGHT_PX * index as u32) as i32;
-            let bar_left_px = LABEL_WIDTH_PX as i32;
-            let bar_right_px = bar_left_px + ((value / max_bar_value) * width).round().max(1.0) as i32;
-            area.draw(&Text::new(label.clone(), (MARGIN_PX as i32, bar_top_px + 4), ("sans-serif", 14)))?;
+            let top = (2 * MARGIN_PX + BAR_HEIGHT_PX * index as u32) as i32;
+            let left = LABEL_WIDTH_PX as i32;
+            let right = left + ((value / max_value) * width).round().max(1.0) as i32;
+            area.draw(&Text::new(label.clone(), (MARGIN_PX as i32, top + 5), ("sans-serif", 17)))?;
             area.draw(&Rectangle::new(
-                [(bar_left_px, bar_top_px), (bar_right_px, bar_top_px + BAR_HEIGHT_PX as i32 - 6)],
+                [(left, top), (right, top + BAR_HEIGHT_PX as i32 - 6)],
                 colour.filled(),
             ))?;
-            area.draw(&Text::new(
-                format_number(*value),
-                (bar_right_px + 6, bar_top_px + 4),
-                ("sans-serif", 14),
-            ))?;
+            area.draw(&Text::new(format_number(*value), (right + 6, top + 5), ("sans-serif", 17)))?;
         }
         Ok(())
-    })?;
-    Ok(Some(Chart { name: format!("{name}.svg"), title: title.to_owned(), svg }))
+    })
 }
 
-/// Draws ack latency and cross-region lag by percentile.
-fn latency_chart(row: &Benchmark, records: &[CaseRecord]) -> Result<Option<Chart>, BenchError> {
-    let mut chart_series = Vec::new();
-    for (index, case) in row.cases.iter().enumerate() {
-        let outcomes: Vec<_> =
-            valid_outcomes(row.name, &case.name, records).map(|(_, outcome)| outcome).collect();
-        for (kind, is_lag) in [("ack", false), ("lag", true)] {
-            let latencies = outcomes
-                .iter()
-                .filter_map(|outcome| if is_lag { outcome.lag.as_ref() } else { outcome.ack.as_ref() });
-            let curve_points = median_curve(&latencies.collect::<Vec<_>>());
-            if !curve_points.is_empty() {
-                chart_series.push((
-                    format!("{} {kind}", case.name),
-                    curve_points,
-                    case_colour(row, index),
-                    is_lag,
+/// Draws ack latency (thick lines) and cross-region lag (thin lines) by percentile.
+fn latency_chart(row: &Benchmark, trials: RowTrials<'_>) -> Result<String, BenchError> {
+    let mut series = Vec::new();
+    for (case, colour) in plotted_cases(row, trials) {
+        let outcomes = trials.outcomes(&case.name);
+        let acks: Vec<_> = outcomes.iter().filter_map(|(_, outcome)| outcome.ack.as_ref()).collect();
+        let lags: Vec<_> = outcomes.iter().filter_map(|(_, outcome)| outcome.lag.as_ref()).collect();
+        for (kind, latencies, width) in [("ack", acks, 3), ("lag", lags, 1)] {
+            if !latencies.is_empty() {
+                series.push((
+                    format!("{} {kind}", case.label()),
+                    median_curve(&latencies),
+                    colour.stroke_width(width),
                 ));
             }
         }
     }
-    let latencies_ms =
-        || chart_series.iter().flat_map(|(_, curve_points, ..)| curve_points).map(|(_, ms)| *ms);
-    let max_latency_ms = latencies_ms().fold(0.0, f64::max);
-    if max_latency_ms <= 0.0 {
-        return Ok(None);
-    }
-    let min_latency_ms = latencies_ms().fold(max_latency_ms, f64::min).max(0.01);
-    let title = format!("{}: latency in ms by percentile (thick: lag; thin: ack)", row.name);
-    let svg = render_svg((CHART_WIDTH_PX, 480), |area| {
+    let latencies_ms = || series.iter().flat_map(|(_, points, _)| points).map(|(_, ms)| *ms);
+    let max_ms = latencies_ms().fold(0.1, f64::max);
+    let min_ms = latencies_ms().fold(max_ms, f64::min).max(0.01);
+    render_svg((CHART_WIDTH_PX, 400), |area| {
         let mut chart = ChartBuilder::on(&area)
-            .caption(&title, ("sans-serif", 17))
+            .caption(row.title, ("sans-serif", 19))
             .margin(MARGIN_PX)
-            .x_label_area_size(30)
+            .x_label_area_size(40)
             .y_label_area_size(60)
-            .build_cartesian_2d(NinesAxis(0.0..4.0), (min_latency_ms..max_latency_ms * 1.2).log_scale())?;
+            .build_cartesian_2d(NinesAxis(0.0..4.0), (min_ms..max_ms * 1.2).log_scale())?;
         let format_axis_label = |ms: &f64| format_number(*ms);
         chart
             .configure_mesh()
+            .light_line_style(TRANSPARENT)
+            .label_style(("sans-serif", 15))
             .x_labels(5)
             .y_label_formatter(&format_axis_label)
             .x_desc("percentile")
             .y_desc("ms")
             .draw()?;
-        for (name, curve_points, colour, is_lag) in &chart_series {
-            let colour = *colour;
-            let style = colour.stroke_width(if *is_lag { 3 } else { 1 });
+        for (name, points, style) in &series {
+            let style = *style;
             chart
-                .draw_series(LineSeries::new(curve_points.iter().copied(), style))?
+                .draw_series(LineSeries::new(points.iter().copied(), style))?
                 .label(name.clone())
                 .legend(move |(x, y)| PathElement::new([(x, y), (x + 16, y)], style));
         }
         chart
             .configure_series_labels()
             .position(SeriesLabelPosition::UpperLeft)
+            .label_font(("sans-serif", 15))
             .border_style(BLACK)
             .background_style(WHITE.mix(0.8))
             .draw()?;
         Ok(())
-    })?;
-    Ok(Some(Chart { name: format!("{}.svg", row.name), title, svg }))
+    })
 }
 
 /// Returns the median latency over all repetitions at each percentile. The x value is the number of nines: 90 % is 1
-/// and 99 % is 2.
+/// and 99 % is 2. The 100th percentile is omitted, because it lies at infinity.
 fn median_curve(latencies: &[&Quantiles]) -> Vec<(f64, f64)> {
     let Some(first_quantiles) = latencies.first() else { return Vec::new() };
     let median_point_at = |index: usize, percentile: f64| {
@@ -266,61 +199,9 @@ fn render_svg(
     let mut text = String::new();
     {
         let area = SVGBackend::with_string(&mut text, size_px).into_drawing_area();
-        let to_error = |error| BenchError::other(format!("a picture cannot be drawn: {error}"));
-        area.fill(&WHITE)
-            .map_err(|error| BenchError::other(format!("a picture cannot be drawn: {error}")))?;
+        let to_error = |error| BenchError::other(format!("cannot draw a chart: {error}"));
+        area.fill(&WHITE).map_err(|error| BenchError::other(format!("cannot draw a chart: {error}")))?;
         draw(area).map_err(to_error)?;
     }
     Ok(text)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::plan::{BatchMode, Case, PublishLoad, Topology};
-    use crate::record::CaseOutcome;
-
-    #[test]
-    fn draws_only_measured_cases() {
-        let load = PublishLoad::at_full_speed(BatchMode::Batched, None);
-        let new_case = |name: &str| {
-            let (system, topology) = (SystemUnderTest::Meridian(SecurityMode::Off), Topology::SingleNode);
-            Case { name: name.to_owned(), system, topology, workload: Workload::Publish(load) }
-        };
-        let new_row = |name| Benchmark {
-            name,
-            title: "",
-            cases: vec![new_case("one"), new_case("two")],
-            targets: vec![],
-            in_short_run: true,
-        };
-        let latencies = Quantiles {
-            p50: 500,
-            p99: 900,
-            max: 900,
-            curve: vec![(0.0, 100), (50.0, 500), (99.0, 900), (100.0, 900)],
-        };
-        let outcome = CaseOutcome { rate: 1234.0, events: 1, ack: Some(latencies), ..CaseOutcome::default() };
-        let build_case_record = |row: &str| CaseRecord {
-            commit: "c".to_owned(),
-            when: "now".to_owned(),
-            row: row.to_owned(),
-            case: "one".to_owned(),
-            turn: 1,
-            counted: 1.0,
-            result: Ok(outcome.clone()),
-        };
-        let rows = [new_row("lag-1"), new_row("growth-1"), new_row("other")];
-        let charts =
-            draw_charts(&rows, &[build_case_record("lag-1"), build_case_record("growth-1")]).unwrap();
-        let names: Vec<_> = charts.iter().map(|chart| chart.name.as_str()).collect();
-        assert_eq!(names, ["throughput.svg", "growth.svg", "lag-1.svg"]);
-        assert!(charts[0].svg.contains("1,234") && charts[0].svg.contains("growth-1: one"));
-        assert!(!charts[0].svg.contains("two"), "what was not measured has no bar");
-        assert!(charts[2].svg.contains("99.9 %") && charts[2].svg.contains("one ack"));
-        assert_eq!(draw_charts(&rows, &[]).unwrap(), []);
-        // The 100th percentile is omitted, because the chart's axis counts nines (90%, 99%, 99.9%, …) and so puts 100%
-        // at infinity.
-        assert_eq!(median_curve(&[&outcome.ack.clone().unwrap()]).len(), 3);
-    }
 }

@@ -1,95 +1,87 @@
-//! Evaluates the recorded results against their targets.
+//! Computes the figures of a report from the recorded trials.
+//!
+//! A trial whose sender fell behind its schedule is included and flagged. Leaving it out would hide the stalls that a
+//! server causes.
 
-use crate::plan::{Benchmark, Metric, Target, TargetBound};
+use crate::plan::{Metric, Target};
 use crate::record::{CaseOutcome, CaseRecord};
 
-/// The result of checking one target.
+const MIB: f64 = (1 << 20) as f64;
+
+/// The trials of one benchmark.
+#[derive(Clone, Copy, Debug)]
+pub struct RowTrials<'a> {
+    pub row: &'a str,
+    /// The records of the whole run.
+    pub records: &'a [CaseRecord],
+}
+
+/// The result of one comparison.
 #[derive(Clone, Debug, PartialEq)]
 pub struct TargetEvaluation {
-    /// The evaluated case's median result over all turns (repetitions).
     pub subject_median: Option<f64>,
-    /// Median of the baseline case over all turns.
     pub baseline_median: Option<f64>,
-    /// The ratio or difference of the medians, or `subject_median` if there is no baseline.
+    /// The ratio of the medians, or `subject_median` if there is no baseline.
     pub compared_value: Option<f64>,
-    /// The minimum and maximum, over all repetitions of the benchmark, of the value that is checked against `bound`.
-    pub comparison_range: Option<(f64, f64)>,
-    pub bound: TargetBound,
+    /// The lowest and highest ratio within a turn, if there are several turns.
+    pub ratio_range: Option<(f64, f64)>,
+    /// Whether the target is met, or `None` without a bound or without figures.
+    pub is_met: Option<bool>,
+    pub has_invalid_trial: bool,
 }
 
-impl TargetEvaluation {
-    /// Evaluates `target` against the row's records.
-    pub fn new(row: &Benchmark, target: &Target, records: &[CaseRecord]) -> Self {
-        let values_of = |case: &str| values_by_turn(row, case, target.metric, records);
-        let subject_values = values_of(target.evaluated_case);
-        let baseline_values = target.baseline_case.map(values_of);
-        let per_turn_comparisons: Vec<f64> = match &baseline_values {
-            None => subject_values.iter().map(|(_, compared_value)| *compared_value).collect(),
-            Some(baseline_values) => subject_values
-                .iter()
-                .filter_map(|(turn, compared_value)| {
-                    let other_value = baseline_values.iter().find(|(other_turn, _)| other_turn == turn)?.1;
-                    target.bound.compare(*compared_value, other_value)
-                })
-                .collect(),
+impl<'a> RowTrials<'a> {
+    /// Returns the turn and outcome of each successful trial of `case`.
+    pub fn outcomes(self, case: &str) -> Vec<(usize, &'a CaseOutcome)> {
+        let records = self.records.iter().filter(|record| record.row == self.row && record.case == case);
+        records.filter_map(|record| Some((record.turn, record.result.as_ref().ok()?))).collect()
+    }
+
+    /// Returns the value of `metric` in each trial of `case` that has one.
+    pub fn values(self, case: &str, metric: Metric) -> Vec<f64> {
+        self.outcomes(case).into_iter().filter_map(|(_, outcome)| metric_value(metric, outcome)).collect()
+    }
+
+    pub fn median(self, case: &str, metric: Metric) -> Option<f64> {
+        median(self.values(case, metric))
+    }
+
+    pub fn has_invalid_trial(self, case: &str) -> bool {
+        self.outcomes(case).iter().any(|(_, outcome)| outcome.invalid.is_some())
+    }
+
+    pub fn evaluate(self, target: &Target) -> TargetEvaluation {
+        let Target { metric, evaluated_case, baseline_case, bound, .. } = *target;
+        let subject_median = self.median(evaluated_case, metric);
+        let baseline_median = baseline_case.and_then(|case| self.median(case, metric));
+        let compared_value =
+            if baseline_case.is_some() { ratio(subject_median, baseline_median) } else { subject_median };
+        let baselines = baseline_case.map(|case| self.outcomes(case)).unwrap_or_default();
+        let ratio_in_turn = |(turn, outcome): (usize, &CaseOutcome)| {
+            let (_, baseline) = baselines.iter().find(|(baseline_turn, _)| *baseline_turn == turn)?;
+            ratio(metric_value(metric, outcome), metric_value(metric, baseline))
         };
-        let median_of = |values: &[(usize, f64)]| {
-            median(values.iter().map(|(_, compared_value)| *compared_value).collect())
-        };
-        let (subject_median, baseline_median) =
-            (median_of(&subject_values), baseline_values.as_deref().map(median_of));
-        let compared_value = match baseline_median {
-            None => subject_median,
-            Some(baseline_median) => {
-                subject_median.zip(baseline_median).and_then(|(subject_median, baseline_median)| {
-                    target.bound.compare(subject_median, baseline_median)
-                })
-            }
-        };
-        let min = per_turn_comparisons.iter().copied().min_by(f64::total_cmp);
-        let max_comparison = per_turn_comparisons.iter().copied().max_by(f64::total_cmp);
-        Self {
+        let ratios: Vec<f64> = self.outcomes(evaluated_case).into_iter().filter_map(ratio_in_turn).collect();
+        TargetEvaluation {
             subject_median,
-            baseline_median: baseline_median.flatten(),
+            baseline_median,
             compared_value,
-            comparison_range: min.zip(max_comparison),
-            bound: target.bound,
-        }
-    }
-
-    /// Returns the text for the report's verdict column.
-    pub fn verdict(&self) -> &'static str {
-        match self.compared_value {
-            None => "NO FIGURE",
-            Some(_) if self.bound == TargetBound::AtLeast(0.0) => "–",
-            Some(value) if self.bound.is_met(value) => "reached",
-            Some(_) => "MISSED",
+            ratio_range: range(&ratios),
+            is_met: bound.zip(compared_value).map(|(bound, value)| bound.is_met(value)),
+            has_invalid_trial: self.has_invalid_trial(evaluated_case)
+                || baseline_case.is_some_and(|case| self.has_invalid_trial(case)),
         }
     }
 }
 
-/// Returns the turn number and the value of `metric` for each turn (repetition) of `case` that succeeded and is valid.
-pub fn values_by_turn(
-    benchmark: &Benchmark,
-    case: &str,
-    metric: Metric,
-    records: &[CaseRecord],
-) -> Vec<(usize, f64)> {
-    valid_outcomes(benchmark.name, case, records)
-        .filter_map(|(turn, outcome)| Some((turn, metric_value(metric, outcome)?)))
-        .collect()
+pub fn ratio(value: Option<f64>, baseline: Option<f64>) -> Option<f64> {
+    Some(value? / baseline.filter(|baseline| *baseline > 0.0)?)
 }
 
-/// Returns the turn (repetition) number and outcome of each successful, valid run of a benchmark case.
-pub fn valid_outcomes<'a>(
-    benchmark_name: &'a str,
-    case: &'a str,
-    records: &'a [CaseRecord],
-) -> impl Iterator<Item = (usize, &'a CaseOutcome)> {
-    let matches_case = move |record: &&CaseRecord| record.row == benchmark_name && record.case == case;
-    let outcomes = records.iter().filter(matches_case);
-    let outcomes = outcomes.filter_map(|record| Some((record.turn, record.result.as_ref().ok()?)));
-    outcomes.filter(|(_, outcome)| outcome.invalid.is_none())
+/// Returns the lowest and highest value, if there are several values.
+pub fn range(values: &[f64]) -> Option<(f64, f64)> {
+    let (min, max) = (values.iter().copied().reduce(f64::min)?, values.iter().copied().reduce(f64::max)?);
+    (values.len() > 1).then_some((min, max))
 }
 
 /// Returns the median. For an even count, this is the mean of the two middle values.
@@ -105,26 +97,28 @@ pub fn median(mut values: Vec<f64>) -> Option<f64> {
 
 /// Extracts a metric from an outcome, in the unit that [`metric_label`] names.
 pub fn metric_value(metric: Metric, outcome: &CaseOutcome) -> Option<f64> {
-    let cpu_secs = outcome.usage.server_cpu_secs();
+    let (usage, cpu_secs) = (&outcome.usage, outcome.usage.server_cpu_secs());
     let micros_to_ms = |micros: u64| micros as f64 / 1000.0;
     let (ack, lag) = (outcome.ack.as_ref(), outcome.lag.as_ref());
     let events = outcome.events as f64;
     match metric {
         Metric::EventRate => (outcome.rate > 0.0).then(|| outcome.sustained_rate()),
-        Metric::ByteRate => (outcome.bytes > 0.0).then_some(outcome.bytes / f64::from(1 << 20)),
-        Metric::RatePerCpu => (cpu_secs > 0.0).then(|| events / cpu_secs),
+        Metric::ConsumeRate => outcome.consumed,
+        Metric::ByteRate => (outcome.bytes > 0.0).then_some(outcome.bytes / MIB),
+        Metric::StoredByteRate => outcome.stored.map(|bytes| bytes / MIB),
+        Metric::DiskByteRate => outcome.disk.map(|disk| disk.bytes / MIB),
+        Metric::DiskWriteRate => outcome.disk.map(|disk| disk.operations),
         Metric::CpuPerEvent => (events > 0.0 && cpu_secs > 0.0).then(|| cpu_secs * 1e6 / events),
+        Metric::CpuPerConsumedEvent => outcome.consume_cpu.map(|secs| secs * 1e6),
+        Metric::IdleCpu => (!usage.nodes.is_empty()).then_some(usage.idle * 100.0),
         Metric::AckP50 => ack.map(|ack| micros_to_ms(ack.p50)),
         Metric::AckP99 => ack.map(|ack| micros_to_ms(ack.p99)),
         Metric::LagP50 => lag.map(|lag| micros_to_ms(lag.p50)),
         Metric::LagP99 => lag.map(|lag| micros_to_ms(lag.p99)),
         Metric::LagAboveNetworkDelay => outcome.above_one_way.map(micros_to_ms),
-        Metric::PeakMemory => {
-            let peak_rss_bytes = outcome.usage.max_peak_rss_bytes();
-            (peak_rss_bytes > 0).then(|| peak_rss_bytes as f64 / f64::from(1 << 20))
-        }
+        Metric::PeakMemory => (!usage.peak_rss.is_empty()).then(|| usage.max_peak_rss_bytes() as f64 / MIB),
         Metric::Seconds => outcome.seconds,
-        Metric::DiskBytesRead => outcome.read.map(|bytes| bytes as f64 / f64::from(1 << 20)),
+        Metric::DiskBytesRead => outcome.read.map(|bytes| bytes as f64 / MIB),
     }
 }
 
@@ -132,83 +126,21 @@ pub fn metric_value(metric: Metric, outcome: &CaseOutcome) -> Option<f64> {
 pub const fn metric_label(metric: Metric) -> &'static str {
     match metric {
         Metric::EventRate => "events/s",
+        Metric::ConsumeRate => "consumed events/s",
         Metric::ByteRate => "MiB/s",
-        Metric::RatePerCpu => "events for a CPU second of the servers",
-        Metric::CpuPerEvent => "server CPU, µs an event",
+        Metric::StoredByteRate => "stored MiB/s",
+        Metric::DiskByteRate => "disk MiB/s",
+        Metric::DiskWriteRate => "disk writes/s",
+        Metric::CpuPerEvent => "server CPU, µs/event",
+        Metric::CpuPerConsumedEvent => "server CPU, µs/consumed event",
+        Metric::IdleCpu => "idle CPU, %",
         Metric::AckP50 => "ack p50, ms",
         Metric::AckP99 => "ack p99, ms",
         Metric::LagP50 => "lag p50, ms",
         Metric::LagP99 => "lag p99, ms",
-        Metric::LagAboveNetworkDelay => "lag p50 above one way, ms",
-        Metric::PeakMemory => "peak memory of a node, MiB",
+        Metric::LagAboveNetworkDelay => "lag p50 above the network delay, ms",
+        Metric::PeakMemory => "memory, MiB",
         Metric::Seconds => "seconds",
-        Metric::DiskBytesRead => "read of the disk, MiB",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::plan::TargetBound::{AtLeast, AtMost, MaxAboveBaseline};
-
-    fn record(case: &str, turn: usize, rate: f64, is_invalid: bool) -> CaseRecord {
-        let invalid_reason = is_invalid.then(|| "late".to_owned());
-        let outcome = CaseOutcome { rate, events: 10, invalid: invalid_reason, ..CaseOutcome::default() };
-        let (commit, when, row) = ("c".to_owned(), "now".to_owned(), "r".to_owned());
-        CaseRecord { commit, when, row, case: case.to_owned(), turn, counted: 1.0, result: Ok(outcome) }
-    }
-
-    fn target_with_bound(bound: TargetBound) -> Target {
-        Target { metric: Metric::EventRate, evaluated_case: "a", baseline_case: Some("b"), bound }
-    }
-
-    #[test]
-    fn uses_ratio_of_medians_and_per_turn_range() {
-        let benchmark =
-            Benchmark { name: "r", title: "", cases: vec![], targets: vec![], in_short_run: true };
-        let mut records = vec![record("a", 1, 10.0, false), record("b", 1, 10.0, false)];
-        records.extend([record("a", 2, 30.0, false), record("b", 2, 10.0, false)]);
-        records.extend([record("a", 3, 20.0, false), record("b", 3, 5.0, false)]);
-        let evaluation = TargetEvaluation::new(&benchmark, &target_with_bound(AtLeast(2.0)), &records);
-        assert_eq!(
-            (evaluation.subject_median, evaluation.baseline_median, evaluation.compared_value),
-            (Some(20.0), Some(10.0), Some(2.0))
-        );
-        assert_eq!((evaluation.comparison_range, evaluation.verdict()), (Some((1.0, 4.0)), "reached"));
-        assert_eq!(
-            TargetEvaluation::new(&benchmark, &target_with_bound(AtMost(1.9)), &records).verdict(),
-            "MISSED"
-        );
-        let difference_evaluation =
-            TargetEvaluation::new(&benchmark, &target_with_bound(MaxAboveBaseline(10.0)), &records);
-        assert_eq!(
-            (
-                difference_evaluation.compared_value,
-                difference_evaluation.comparison_range,
-                difference_evaluation.verdict()
-            ),
-            (Some(10.0), Some((0.0, 20.0)), "reached")
-        );
-        assert_eq!(
-            TargetEvaluation::new(&benchmark, &target_with_bound(MaxAboveBaseline(9.9)), &records).verdict(),
-            "MISSED"
-        );
-        // Add a turn in which only one of the two cases has a valid record. That turn yields no ratio, so the
-        // evaluation must not change.
-        records.push(record("a", 4, 1000.0, true));
-        records.push(record("b", 4, 10.0, false));
-        assert_eq!(TargetEvaluation::new(&benchmark, &target_with_bound(AtLeast(2.0)), &records), evaluation);
-        assert_eq!(
-            TargetEvaluation::new(&benchmark, &target_with_bound(AtLeast(2.0)), &records[..1]).verdict(),
-            "NO FIGURE"
-        );
-    }
-
-    #[test]
-    fn computes_median() {
-        assert_eq!(
-            [vec![], vec![3.0], vec![2.0, 1.0], vec![9.0, 1.0, 2.0]].map(median),
-            [None, Some(3.0), Some(1.5), Some(2.0)]
-        );
+        Metric::DiskBytesRead => "MiB read",
     }
 }

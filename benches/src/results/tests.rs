@@ -1,110 +1,132 @@
 //! Tests the report with synthetic records.
 
 use super::*;
-use crate::plan::{
-    BatchMode, Case, JetStreamSyncMode, PublishLoad, SecurityMode, SystemUnderTest, Target, Topology,
-    Workload,
-};
+use crate::latency::Quantiles;
+use crate::machine::MachineInfo;
+use crate::plan::BenchTimings;
+use crate::record::CaseOutcome;
+use crate::usage::DiskWriteRate;
 
-fn sample_benchmark() -> Benchmark {
-    let make_case = |name: &str, system| {
-        let workload = Workload::Publish(PublishLoad::at_full_speed(BatchMode::Single, Some(1)));
-        Case { name: name.to_owned(), system, topology: Topology::SingleNode, workload }
-    };
-    let target = |metric, bound| Target {
-        metric,
-        evaluated_case: "meridian",
-        baseline_case: Some("jetstream-lazy"),
-        bound,
-    };
-    Benchmark {
-        name: "made-up",
-        title: "A row",
-        cases: vec![
-            make_case("meridian", SystemUnderTest::Meridian(SecurityMode::Off)),
-            make_case("jetstream-lazy", SystemUnderTest::JetStream(JetStreamSyncMode::Lazy)),
-        ],
-        targets: vec![
-            target(Metric::EventRate, TargetBound::AtLeast(2.0)),
-            target(Metric::CpuPerEvent, TargetBound::AtMost(0.25)),
-            target(Metric::LagP99, TargetBound::AtMost(1.0)),
-            target(Metric::AckP50, TargetBound::MaxAboveBaseline(0.2)),
-        ],
-        in_short_run: true,
-    }
+const MIB: f64 = (1 << 20) as f64;
+
+fn record(row: &str, case: &str, turn: usize, result: Result<CaseOutcome, String>) -> CaseRecord {
+    let [commit, when, row, case] = ["c", "now", row, case].map(str::to_owned);
+    CaseRecord { commit, when, row, case, turn, counted: 3.0, result }
 }
 
-fn sample_record(case: &str, turn: usize, result: Result<CaseOutcome, String>) -> CaseRecord {
-    let (commit, when, row) = ("c".to_owned(), "now".to_owned(), "made-up".to_owned());
-    CaseRecord { commit, when, row, case: case.to_owned(), turn, counted: 10.0, result }
-}
-
-fn sample_outcome(rate: f64, cpu: f64) -> CaseOutcome {
-    let mut outcome = CaseOutcome { rate, bytes: rate * 1024.0, events: 1_000_000, ..CaseOutcome::default() };
-    outcome.usage.nodes = vec![("us-1".to_owned(), cpu)];
-    outcome.usage.peak_rss = vec![100 << 20];
-    outcome.ack = Some(Quantiles { p50: (cpu * 100.0) as u64, ..Quantiles::default() });
-    outcome
-}
-
-fn render_report(records: &[CaseRecord], bench_profile: BuildProfile) -> String {
+fn results_of(records: Vec<CaseRecord>) -> RunResults {
     let machine = MachineInfo::detect(std::path::Path::new("."));
-    let disk = || SyncRate { bytes: 4096, took: crate::latency::Quantiles::default(), rate: 1e6 };
-    let new_limits = || MachineLimits { disk: [disk(), disk(), disk()], tcp: 1e9, copy: 1e9, crc: 1e9 };
-    let (rows, limits) = ([sample_benchmark()], [new_limits(), new_limits()]);
-    let (timings, server_profile) = (BenchTimings::FULL, Some(bench_profile));
-    let machine = &machine;
-    Report {
-        benchmarks: &rows,
-        timings,
+    RunResults {
         machine,
-        bench_profile,
-        server_profile,
-        limits: &limits,
+        peers: vec![],
+        timings: BenchTimings::SHORT,
+        warnings: vec![],
         records,
         run_secs: 7.0,
     }
-    .render()
+}
+
+/// Returns two turns of `mirror-batched`, in which Meridian stores 500 MiB/s.
+fn mirror_results(disk_mib: f64) -> RunResults {
+    let mut records = Vec::new();
+    for (turn, meridian_rate) in [(1, 200_000.0), (2, 300_000.0)] {
+        let mut add = |case, outcome| records.push(record("mirror-batched", case, turn, Ok(outcome)));
+        let disk = Some(DiskWriteRate { operations: 1.0, bytes: 600.0 * MIB });
+        add(
+            "meridian",
+            CaseOutcome { rate: meridian_rate, stored: Some(500.0 * MIB), disk, ..CaseOutcome::default() },
+        );
+        for (case, rate) in [
+            ("kafka-throughput", 100_000.0),
+            ("jetstream-lazy", 25_000.0),
+            ("jetstream-lazy-batched", 50_000.0),
+        ] {
+            add(case, CaseOutcome { rate, ..CaseOutcome::default() });
+        }
+        for (case, bytes) in [(DISK_OVERWRITTEN, disk_mib * MIB), (DISK_FRESH, 300.0 * MIB)] {
+            add(case, CaseOutcome { bytes, stored: Some(bytes), ..CaseOutcome::default() });
+        }
+    }
+    results_of(records)
+}
+
+fn assert_has_line(text: &str, line: &str) {
+    assert!(text.lines().any(|actual| actual == line), "no line {line} in:\n{text}");
 }
 
 #[test]
 fn reports_verdict_for_every_target() {
-    let records = [
-        sample_record(
-            "meridian",
-            1,
-            Ok(CaseOutcome { way: Some("past the page cache".to_owned()), ..sample_outcome(3000.0, 2.0) }),
-        ),
-        sample_record("jetstream-lazy", 1, Ok(sample_outcome(1000.0, 4.0))),
-    ];
-    let report = render_report(&records, BuildProfile::Release);
-    let find_line = |needle: &str| report.lines().find(|line| line.contains(needle)).unwrap().to_owned();
-    assert_eq!(
-        find_line("| events/s |"),
-        "| made-up | events/s | 3,000 | jetstream-lazy | 1,000 | 3.00 | 3.00 to 3.00 | at least 2× | reached |"
-    );
-    assert!(find_line("µs an event | 2.00").ends_with("| 0.50 | 0.50 to 0.50 | at most 0.25× | MISSED |"));
-    assert!(find_line("lag p99").ends_with("| NO FIGURE |"));
-    assert!(find_line("ack p50").ends_with("| 0.40 | -0.20 | -0.20 to -0.20 | at most 0.2 more | reached |"));
-    assert!(report.contains("| meridian | 1 | 3,000 | 2.93 |"));
-    assert!(report.contains("Meridian wrote its large rounds past the page cache in 1 runs.\n"));
-    assert!(!report.contains("Dev profile"));
-    assert!(
-        find_line("all of these")
-            .ends_with("| 100 | jetstream-lazy | 100 | 1.00 | – | at most 0.5× | MISSED |")
-    );
+    let text = Report::new(&mirror_results(1000.0)).render(None);
+    for line in [
+        "| `mirror-batched` | events/s | 250,000 | Kafka: 100,000 | 2.50 (2.00–3.00) | ≥ 3 | **missed** |",
+        "| or | stored MiB/s | 500 | disk, overwriting 1024 KiB: 1,000 | 0.50 (0.50–0.50) | ≥ 0.8 |  |",
+        "| `mirror-batched` | events/s | 250,000 | JetStream: 25,000 | 10.0 (8.00–12.0) | ≥ 7 | met |",
+        "| `mirror-batched` | events/s | 250,000 | JetStream, batched: 50,000 | 5.00 (4.00–6.00) |",
+        "| Meridian | 2 | 250,000 (200,000–300,000) | 600 | 0.60 / 2.00 |",
+    ] {
+        assert_has_line(&text, line);
+    }
+    let text = Report::new(&mirror_results(600.0)).render(None);
+    assert!(text.contains("| ≥ 3 | met |"), "the disk's limit is the lower target:\n{text}");
 }
 
 #[test]
-fn lists_failed_and_invalid_runs() {
-    let invalid_outcome =
-        CaseOutcome { invalid: Some("sent at 50 % of the rate".to_owned()), ..sample_outcome(500.0, 1.0) };
-    let records = [
-        sample_record("meridian", 1, Ok(invalid_outcome)),
-        sample_record("jetstream-lazy", 1, Err("it ended\nwith many words".to_owned())),
-    ];
-    let report = render_report(&records, BuildProfile::Dev);
-    assert!(report.contains("- meridian turn 1: no figure: sent at 50 % of the rate\n"));
-    assert!(report.contains("- jetstream-lazy turn 1: failed: it ended\n") && !report.contains("many words"));
-    assert!(report.contains("| meridian | 0 | – |") && report.contains("**Dev profile"));
+fn shows_figures_of_invalid_trials_and_lists_failures() {
+    let ack =
+        Some(Quantiles { p50: 1_000, p99: 17_000, max: 20_000, curve: vec![(50.0, 1_000), (99.0, 17_000)] });
+    let invalid = CaseOutcome { ack, invalid: Some("sender late".to_owned()), ..CaseOutcome::default() };
+    let results = results_of(vec![
+        record("lag-5000", "meridian", 1, Ok(invalid)),
+        record("lag-5000", "jetstream-lazy", 1, Err("it ended\nwith a long log".to_owned())),
+    ]);
+    let report = Report::new(&results);
+    let text = report.render(None);
+    for line in [
+        "| `lag-5000` | ack p99, ms | 17.0 | JetStream: – | – † | ≤ 1.5 | **no result** |",
+        "| Meridian † | 1 | 17.0 | 1.00 |",
+        "- Meridian, trial 1: invalid: sender late.",
+        "- JetStream, trial 1: **failed**: it ended.",
+    ] {
+        assert_has_line(&text, line);
+    }
+    let svg = charts::draw(&report.benchmarks[0], &results.records).unwrap();
+    assert!(svg.contains("99.9 %") && svg.contains("Meridian ack") && !svg.contains("JetStream"), "{svg}");
+}
+
+#[test]
+fn publishing_replaces_only_generated_text() {
+    let dir = tempfile::tempdir().unwrap();
+    let (root, json_path) = (dir.path(), dir.path().join("report.json"));
+    let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap();
+    write_report(&mirror_results(1000.0), &root.join("report.md")).unwrap();
+    assert!(read("report.md").contains("(pictures/mirror-batched.svg)"));
+    std::fs::create_dir_all(root.join("docs/reference")).unwrap();
+    let pages = ["docs/reference/benchmarks.md", "README.md"];
+    std::fs::write(root.join(pages[0]), "no markers").unwrap();
+    assert!(publish(&json_path, root).is_err());
+    let page = "head\n<!-- generated by meridian-benches --publish -->\nstale\n<!-- end of generated text -->\ntail\n";
+    for path in pages {
+        std::fs::write(root.join(path), page).unwrap();
+    }
+    publish(&json_path, root).unwrap();
+    let published = pages.map(read);
+    for text in &published {
+        assert!(
+            text.starts_with("head\n") && text.ends_with("\ntail\n") && !text.contains("stale"),
+            "{text}"
+        );
+        assert!(text.contains("**250,000 events of 1 KiB per second**. That is 2.5 times"), "{text}");
+    }
+    let svg = read("docs/images/benchmarks/mirror-batched.svg");
+    assert!(svg.contains("250,000") && svg.contains("Kafka") && !svg.contains("disk"), "{svg}");
+    publish(&json_path, root).unwrap();
+    assert_eq!(pages.map(read), published);
+}
+
+#[test]
+fn computes_median() {
+    assert_eq!(
+        [vec![], vec![3.0], vec![2.0, 1.0], vec![9.0, 1.0, 2.0]].map(median),
+        [None, Some(3.0), Some(1.5), Some(2.0)]
+    );
 }

@@ -14,8 +14,8 @@ use crate::disk_baseline;
 use crate::error::{BenchError, wrap_io_error};
 use crate::measure::BenchRunner;
 use crate::plan::{
-    BenchTimings, Benchmark, Case, Metric, PublishLoad, SecurityMode, SystemUnderTest, Topology, VALUE_BYTES,
-    Workload,
+    BenchTimings, Benchmark, Case, DiskSpace, Metric, PublishLoad, SecurityMode, SystemUnderTest, Topology,
+    VALUE_BYTES, Workload,
 };
 use crate::results::median;
 use crate::rows;
@@ -68,9 +68,14 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     let (mut disk_rates, mut turns) = (Vec::new(), Vec::new());
     for turn in 1..=scale.scale_count(bench.timings.repetitions as u64) {
         disk_rates.push(
-            disk_baseline::measure_appends(bench.dir, 1 << 20, bench.timings.limit_probe_duration)
-                .await?
-                .bytes,
+            disk_baseline::measure_writes(
+                bench.dir,
+                1 << 20,
+                DiskSpace::Overwritten,
+                bench.timings.limit_probe_duration,
+            )
+            .await?
+            .bytes,
         );
         for case in &benchmark.cases {
             let result = Box::pin(measure_case(bench, case)).await?;
@@ -100,7 +105,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
             measured_text: format_count(meridian_rate.round() as u64),
             baseline_text: format_count(baseline.round() as u64),
             checked_value: meridian_rate / baseline,
-            target_bound: Some(figure.bound),
+            target_bound: figure.bound,
         });
     }
     let stored_bytes_per_sec = 2.0 * median_rate_of(MERIDIAN_SYSTEM.name()) * VALUE_BYTES as f64;
@@ -121,7 +126,7 @@ fn rate_benchmark() -> Result<Benchmark, BenchError> {
     let mut benchmark =
         benchmark.ok_or_else(|| BenchError::other(format!("there is no row {BENCHMARK_NAME}")))?;
     benchmark.retain(|case| {
-        case.system == MERIDIAN_SYSTEM || matches!(case.system, SystemUnderTest::JetStream(_))
+        case.name == MERIDIAN_SYSTEM.name() || matches!(case.system, SystemUnderTest::JetStream(_))
     });
     benchmark.targets.retain(|figure| figure.metric == Metric::EventRate);
     Ok(benchmark)
@@ -131,7 +136,8 @@ async fn measure_case(bench: &BenchRunner<'_>, case: &Case) -> Result<CaseMeasur
     let Workload::Publish(load) = case.workload else {
         return Err(BenchError::other(format!("{} of {BENCHMARK_NAME} publishes nothing", case.name)));
     };
-    let mut cluster = bench.start(case, &site::loopback_sites(case.topology)).await?;
+    let (sites, dir) = (site::loopback_sites(case.topology), bench.dir.to_path_buf());
+    let mut cluster = Cluster::start(case.system, case.topology, &sites, bench.binaries, dir).await?;
     cluster.set_retention_bytes(RETENTION_BYTES)?;
     cluster.create_stream(STREAM).await?;
     cluster.start_mirroring(STREAM).await?;
@@ -235,8 +241,11 @@ mod tests {
         let row = rate_benchmark().unwrap();
         let baselines_and_bounds: Vec<_> =
             row.targets.iter().map(|figure| (figure.baseline_case, figure.bound)).collect();
-        let sixfold_target = |name| (Some(name), TargetBound::AtLeast(6.0));
-        assert_eq!(baselines_and_bounds, ["jetstream-lazy", "jetstream-lazy-batched"].map(sixfold_target));
+        let expected = [
+            (Some("jetstream-lazy"), Some(TargetBound::AtLeast(7.0))),
+            (Some("jetstream-lazy-batched"), None),
+        ];
+        assert_eq!(baselines_and_bounds, expected);
         assert_eq!((row.cases.len(), row.cases[0].system), (3, MERIDIAN_SYSTEM));
     }
 

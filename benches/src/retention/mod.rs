@@ -5,7 +5,6 @@
 mod idle;
 mod mirror;
 mod settling;
-mod start;
 mod turnover;
 
 use std::path::{Path, PathBuf};
@@ -18,7 +17,7 @@ use crate::plan::{JetStreamSyncMode, SecurityMode, SystemUnderTest, Topology};
 use crate::site::Site;
 
 const MIRROR_BENCHMARK: &str = "mirror";
-const BENCHMARK_NAMES: [&str; 5] = ["turnover", "settling", MIRROR_BENCHMARK, "idle", "start"];
+const BENCHMARK_NAMES: [&str; 4] = ["turnover", "settling", MIRROR_BENCHMARK, "idle"];
 /// The metric that counts recycled volume files, including those that are still waiting to be reused.
 const REUSED_FILES_METRIC: &str = "meridian_volume_reused_files_total";
 /// Smallest `storage.file_bytes` that a node accepts.
@@ -50,8 +49,7 @@ pub async fn measure(scale: f64, only: &[String], dir: PathBuf) -> Result<String
             "turnover" => Box::pin(turnover::measure(&bench, scale)).await?,
             "settling" => Box::pin(settling::measure(&bench, scale)).await?,
             MIRROR_BENCHMARK => Box::pin(mirror::measure(&bench, scale)).await?,
-            "idle" => Box::pin(idle::measure(&bench, scale)).await?,
-            _ => Box::pin(start::measure(&bench, scale)).await?,
+            _ => Box::pin(idle::measure(&bench, scale)).await?,
         };
         figures.add(new_figures);
     }

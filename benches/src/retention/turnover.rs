@@ -11,7 +11,7 @@ use crate::cluster::Cluster;
 use crate::disk_baseline;
 use crate::error::BenchError;
 use crate::measure::BenchRunner;
-use crate::plan::{BatchMode, PARTITIONS_PER_STREAM, PublishLoad, TargetBound, VALUE_BYTES};
+use crate::plan::{BatchMode, DiskSpace, PARTITIONS_PER_STREAM, PublishLoad, TargetBound, VALUE_BYTES};
 use crate::text::format_mib;
 use crate::usage::disk_bytes_written;
 
@@ -23,7 +23,13 @@ const BATCH_BYTES: usize = 1_000_000;
 const FILE_RELEASE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Vec<Figure>, BenchError> {
-    let disk = disk_baseline::measure_appends(bench.dir, 1 << 20, bench.timings.limit_probe_duration).await?;
+    let disk = disk_baseline::measure_writes(
+        bench.dir,
+        1 << 20,
+        DiskSpace::Overwritten,
+        bench.timings.limit_probe_duration,
+    )
+    .await?;
     let mut cluster = Cluster::Meridian(start_cluster(bench, scale).await?);
     let live_bytes = scale.scale_gib_to_bytes(RETAINED_DATA_GIB);
     let settings = StreamSettings {

@@ -1,0 +1,124 @@
+//! Renders the table of targets, and the table of each benchmark.
+
+use super::evaluation::{RowTrials, TargetEvaluation, metric_label, range, ratio};
+use crate::plan::{Benchmark, Case, Metric, Workload};
+use crate::record::CaseRecord;
+use crate::text::{Table, format_number};
+
+/// Marks a figure that includes a trial whose sender fell behind its schedule.
+pub const INVALID_MARK: &str = " †";
+const NO_VALUE: &str = "–";
+
+fn format_optional(value: Option<f64>) -> String {
+    value.map_or_else(|| NO_VALUE.to_owned(), format_number)
+}
+
+fn format_with_range(value: Option<f64>, range: Option<(f64, f64)>) -> String {
+    let range = range.map(|(min, max)| format!(" ({}–{})", format_number(min), format_number(max)));
+    format_optional(value) + &range.unwrap_or_default()
+}
+
+/// Renders every comparison that has a target or, if `with_bounds` is false, every other one. Returns `None` if there
+/// is none.
+pub fn comparison_table(rows: &[Benchmark], records: &[CaseRecord], with_bounds: bool) -> Option<String> {
+    let headers = ["benchmark", "measurement", "result", "baseline", "ratio", "target", "verdict"];
+    let column_count = if with_bounds { headers.len() } else { headers.len() - 2 };
+    let (mut table, mut is_empty) = (Table::new(&headers[..column_count]), true);
+    for row in rows {
+        let trials = RowTrials { row: row.name, records };
+        let label =
+            |name: &str| row.cases.iter().find(|case| case.name == name).map(Case::label).unwrap_or_default();
+        let targets: Vec<_> =
+            row.targets.iter().filter(|target| target.bound.is_some() == with_bounds).collect();
+        for alternatives in targets.chunk_by(|_, next| next.is_alternative) {
+            let evaluations: Vec<_> = alternatives.iter().map(|target| trials.evaluate(target)).collect();
+            for (index, (target, evaluation)) in alternatives.iter().zip(&evaluations).enumerate() {
+                let subject = format!(
+                    "{}: {}",
+                    label(target.evaluated_case),
+                    format_optional(evaluation.subject_median)
+                );
+                let baseline =
+                    |case| format!("{}: {}", label(case), format_optional(evaluation.baseline_median));
+                let mut cells = vec![
+                    if index == 0 { format!("`{}`", row.name) } else { "or".to_owned() },
+                    metric_label(target.metric).to_owned(),
+                    subject.trim_start_matches("Meridian: ").to_owned(),
+                    target.baseline_case.map(baseline).unwrap_or_default(),
+                    format_with_range(evaluation.compared_value, evaluation.ratio_range)
+                        + if evaluation.has_invalid_trial { INVALID_MARK } else { "" },
+                    target.bound.map(|bound| bound.to_string()).unwrap_or_default(),
+                    if index == 0 { verdict(&evaluations) } else { "" }.to_owned(),
+                ];
+                cells.truncate(column_count);
+                table.add_row(cells);
+                is_empty = false;
+            }
+        }
+    }
+    (!is_empty).then(|| table.finish())
+}
+
+/// Returns the verdict on a target, which is met if any of its alternatives is.
+fn verdict(alternatives: &[TargetEvaluation]) -> &'static str {
+    if alternatives.iter().any(|evaluation| evaluation.is_met == Some(true)) {
+        "met"
+    } else if alternatives.iter().any(|evaluation| evaluation.is_met.is_none()) {
+        "**no result**"
+    } else {
+        "**missed**"
+    }
+}
+
+/// Returns the metrics that matter for a benchmark. The first is shown with its range.
+fn columns(row: &Benchmark) -> Vec<Metric> {
+    use Metric::{
+        AckP50, AckP99, ByteRate, ConsumeRate, CpuPerConsumedEvent, CpuPerEvent, DiskByteRate, DiskBytesRead,
+        DiskWriteRate, EventRate, IdleCpu, LagP50, LagP99, PeakMemory, Seconds,
+    };
+    match row.cases[0].workload {
+        _ if row.cases.iter().any(Case::is_paced) => {
+            vec![AckP99, AckP50, LagP99, LagP50, IdleCpu, DiskWriteRate]
+        }
+        Workload::Publish(_) => vec![EventRate, CpuPerEvent, IdleCpu, PeakMemory, DiskByteRate],
+        Workload::KafkaClients => {
+            vec![EventRate, CpuPerEvent, IdleCpu, ConsumeRate, CpuPerConsumedEvent, PeakMemory]
+        }
+        Workload::CatchUp(_) | Workload::CopyFile(_) => vec![EventRate, Seconds, CpuPerEvent, IdleCpu],
+        Workload::Recover(..) | Workload::ReadFile(_) => {
+            vec![ByteRate, Seconds, DiskBytesRead, IdleCpu, PeakMemory]
+        }
+        Workload::WriteFile(..) => vec![ByteRate, AckP50, AckP99],
+    }
+}
+
+/// Renders one line per case, without empty lines and columns. `disk_limits` are the disk's write rates in MiB/s when
+/// overwriting and in fresh space.
+pub fn case_table(row: &Benchmark, records: &[CaseRecord], disk_limits: [Option<f64>; 2]) -> String {
+    let trials = RowTrials { row: row.name, records };
+    let has_value = |case: &Case, metric: Metric| trials.median(&case.name, metric).is_some();
+    let mut metrics = columns(row);
+    metrics.retain(|metric| row.cases.iter().any(|case| has_value(case, *metric)));
+    let shows_disk_share = metrics.contains(&Metric::DiskByteRate) && disk_limits.iter().all(Option::is_some);
+    let mut headers = vec!["case", "trials"];
+    headers.extend(metrics.iter().map(|metric| metric_label(*metric)));
+    headers.extend(shows_disk_share.then_some("÷ disk limit, overwriting / fresh"));
+    let mut table = Table::new(&headers);
+    for case in &row.cases {
+        if case.is_disk_baseline() && !metrics.iter().any(|metric| has_value(case, *metric)) {
+            continue;
+        }
+        let mark = if trials.has_invalid_trial(&case.name) { INVALID_MARK } else { "" };
+        let mut cells = vec![case.label() + mark, trials.outcomes(&case.name).len().to_string()];
+        for (index, metric) in metrics.iter().enumerate() {
+            let range = range(&trials.values(&case.name, *metric)).filter(|_| index == 0);
+            cells.push(format_with_range(trials.median(&case.name, *metric), range));
+        }
+        if shows_disk_share {
+            let written = trials.median(&case.name, Metric::DiskByteRate);
+            cells.push(disk_limits.map(|limit| format_optional(ratio(written, limit))).join(" / "));
+        }
+        table.add_row(cells);
+    }
+    table.finish()
+}

@@ -53,10 +53,10 @@ sim-mutants: setup ## Injects one deliberate bug at a time into the simulation, 
 chaos: build ## Runs every network, disk and clock fault on real processes. Resumes an unfinished run.
 	MERIDIAN_BIN="$(CARGO_TARGET_DIR)/debug/meridian" cargo run --locked -p meridian-chaos-live -- run --resume --state "$(or $(STATE),$(MERIDIAN_BUILD)/chaos.jsonl)"
 
-bench: release ## Compares Meridian with JetStream and Kafka, which takes a few minutes. Writes benches/RESULTS.md.
+bench: release ## Compares Meridian with JetStream and Kafka, in under 15 minutes and 15 GB of disk. Writes benches/RESULTS.md.
 	cargo run --locked --release -p meridian-benches
 
-bench-full: release ## Runs all benchmarks, which takes hours. Resumes an unfinished run.
+bench-full: release ## Runs all benchmarks, which takes about an hour. Resumes an unfinished run.
 	cargo run --locked --release -p meridian-benches -- --full
 
 package: release ## Builds a .deb, a tarball and the debug symbols in dist/.

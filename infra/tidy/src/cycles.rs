@@ -13,8 +13,6 @@ pub const KNOWN_CYCLES: &[&str] = &[
     "benches/src/kafka/publisher",
     "benches/src/kafka/server",
     "benches/src/kafka/settings",
-    "benches/src/measure",
-    "benches/src/recovery",
     "chaos/live/src/host_lock",
     "chaos/live/src/net",
     "chaos/live/src/wan",

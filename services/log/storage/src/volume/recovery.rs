@@ -532,6 +532,9 @@ impl<'a> Recovery<'a> {
                 byte_offset += frame_len;
             } else {
                 match VolumeRecord::decode(remaining_bytes) {
+                    // An applied mark precedes its shard's frames. Ignore one that may be stale, and keep the frames.
+                    Ok(VolumeRecord::Applied { .. })
+                        if may_have_stale_entries && pending_moved_frame.is_none() => {}
                     Ok(_) if may_have_stale_entries => return Ok((damaged_frames, true)),
                     // A `Moved` record must be followed by the moved frame, so another record here means that the
                     // round is damaged.

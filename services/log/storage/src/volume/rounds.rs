@@ -110,6 +110,7 @@ impl Volume {
     /// Release 0.2.0 cannot read a volume with such a round.
     pub fn can_overlap(&mut self, body_bytes: usize) -> bool {
         self.rounds_in_flight.len() == 1
+            && !self.has_abandoned_round
             && self.rounds_in_flight[0].state == RoundState::Running
             && self.fits_in_file(padded_round_len(body_bytes as u64) + BLOCK_BYTES as u64)
             && self.open_second_descriptor()
@@ -308,6 +309,7 @@ impl Volume {
                     position.orphaned_round_offset = Some(position.byte_offset + oldest.padded_len);
                 }
                 self.rounds_in_flight.clear();
+                self.has_abandoned_round = true;
                 return Err(WriteError::NoSpace);
             }
         }
@@ -334,6 +336,7 @@ impl Volume {
             })
         };
         self.next_round += 1;
+        self.has_abandoned_round = false;
         self.last_round_empty = round.locations.is_empty();
         for (shard, log_end) in round.log_ends {
             self.log_ends.insert(shard, ShardLogEnd { location: resolve(log_end.location), ..log_end });

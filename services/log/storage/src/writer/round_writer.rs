@@ -88,6 +88,8 @@ impl RoundWriter {
         shared: &Shared,
         only_if_large: bool,
     ) -> Result<Option<NextRound>, WriteError> {
+        // A round that failed on another thread leaves no entry to write, so nothing below would report the failure.
+        self.volume.check_poison()?;
         let half_of_backlog = (shared.queued_bytes.load(Ordering::Relaxed) / 2) as usize;
         let limit_bytes = half_of_backlog.max(UNSPLIT_ROUND_BYTES).min(self.volume.config().max_round_bytes);
         let entries = || self.pending_submissions.iter().flat_map(PendingSubmission::unwritten_entries);

@@ -333,6 +333,18 @@ fn performs_only_small_writes_inline() {
 }
 
 #[test]
+fn reports_failed_inline_write_without_another_submission() {
+    let fixture = start_writer(formatted_disk(1), WriteMode::Inline);
+    wait_for_spare_file(&fixture);
+    wait_for("the parking of the thread", || fixture.handle.is_parked());
+    fixture.disk.fail_sync(0);
+    let ack = submit(&fixture.handle, shard(0), vec![Entry::Frame(build_log(shard(0), 1, 10).remove(0))]);
+    assert_eq!(fixture.fatal_errors.recv_timeout(WAIT_TIMEOUT).unwrap().to_string(), "simulated EIO");
+    fixture.thread.join().unwrap();
+    assert_eq!(ack.recv_timeout(WAIT_TIMEOUT), Err(RecvTimeoutError::Disconnected));
+}
+
+#[test]
 fn notifies_inline_writer_on_shutdown() {
     let fixture = start_writer(formatted_disk(1), WriteMode::Thread);
     let (notify_tx, notify_rx) = channel();

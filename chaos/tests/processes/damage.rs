@@ -141,7 +141,7 @@ fn repair_counts_against_the_link_limit_and_ignores_a_pause() {
     // The event exceeds both the repair's credit and what the limit allows in a second.
     let _ = cluster.run_cli(&["link", "set", "us", "eu", "--limit", "64KiB", "--yes"]).assert_success();
     let padding = "x".repeat(EVENT_BYTES as usize);
-    let line = format!(r#"[{},"{padding}"]"#, event_line(DAMAGED_EVENT_NUMBER));
+    let line = format!(r#"{{"event":{},"padding":"{padding}"}}"#, event_line(DAMAGED_EVENT_NUMBER));
     cluster.publish("us", STREAM, &[line], &["--codec", "none"]);
     cluster.wait_converged(STREAM, TIMEOUT);
     let _ = cluster.run_cli(&["link", "pause", "us", "eu", "--yes"]).assert_success();

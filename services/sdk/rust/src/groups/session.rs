@@ -48,9 +48,13 @@ impl Stopper {
         self.signal.notify.notify_one();
     }
 
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.signal.is_stopped.load(Ordering::Acquire)
+    }
+
     /// Waits until `stop` is called. Cancel-safe.
     pub(crate) async fn wait_for_stop(&self) {
-        while !self.signal.is_stopped.load(Ordering::Acquire) {
+        while !self.is_stopped() {
             self.signal.notify.notified().await;
         }
         // Pass the wake-up on to any other waiter.

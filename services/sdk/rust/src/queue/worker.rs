@@ -137,7 +137,10 @@ impl QueueWorker {
             (false, None, false, Ok(()));
         let mut input = Input::Tick;
         loop {
-            for effect in core.step(input, now()) {
+            // Stop before taking any other input, which could start the handler of a prefetched event.
+            let stop = (!is_stopping && self.stopper.is_stopped()).then_some(Input::Stop);
+            is_stopping |= stop.is_some();
+            for effect in stop.into_iter().chain([input]).flat_map(|input| core.step(input, now())) {
                 match effect {
                     Effect::Receive { max_events } => {
                         receive_call = Some(Arc::clone(&rpc).receive(max_events).boxed())
@@ -183,10 +186,7 @@ impl QueueWorker {
                     }
                 },
                 handler_input = handlers.next_input() => handler_input,
-                () = self.stopper.wait_for_stop(), if !is_stopping => {
-                    is_stopping = true;
-                    Input::Stop
-                }
+                () = self.stopper.wait_for_stop(), if !is_stopping => Input::Tick,
                 () = tokio::time::sleep_until(core.next_deadline(now()).into()) => Input::Tick,
             };
         }

@@ -53,7 +53,9 @@ fn restrictions_are_shown_verified_and_restored() {
     run_ok("stream delete carts --tenant shop --region eu --yes");
     run_ok("tenant delete shop");
     assert!(run_err("backup restore eu-backups --region us").contains("restricted to eu"));
-    assert!(run_err("backup restore eu-backups --stream failures --region eu").contains("restore orders first"));
+    assert!(
+        run_err("backup restore eu-backups --stream failures --region eu").contains("restore orders first")
+    );
     assert_eq!(run_json("backup restore eu-backups --region eu --json")["published"], 3);
     for line in ["stream get orders --region eu --json", "stream get carts --tenant shop --region eu --json"]
     {

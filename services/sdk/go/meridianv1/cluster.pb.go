@@ -1114,7 +1114,10 @@ type AtRisk struct {
 	// regions have not reported their progress since that node started.
 	UnknownShards uint32 `protobuf:"varint,4,opt,name=unknown_shards,json=unknownShards,proto3" json:"unknown_shards,omitempty"`
 	// True if events are at risk but their age is unknown.
-	AgeUnknown    bool `protobuf:"varint,5,opt,name=age_unknown,json=ageUnknown,proto3" json:"age_unknown,omitempty"`
+	AgeUnknown bool `protobuf:"varint,5,opt,name=age_unknown,json=ageUnknown,proto3" json:"age_unknown,omitempty"`
+	// The part of `events` that no region will mirror, because the others were added with a later start of history.
+	// `oldest_ms` does not cover these events, and their part of `bytes` is an estimate.
+	SkippedEvents uint64 `protobuf:"varint,6,opt,name=skipped_events,json=skippedEvents,proto3" json:"skipped_events,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1182,6 +1185,13 @@ func (x *AtRisk) GetAgeUnknown() bool {
 		return x.AgeUnknown
 	}
 	return false
+}
+
+func (x *AtRisk) GetSkippedEvents() uint64 {
+	if x != nil {
+		return x.SkippedEvents
+	}
+	return 0
 }
 
 // A fault that stops a shard from being mirrored.
@@ -4976,14 +4986,15 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
 	"\toldest_ms\x18\x03 \x01(\x04R\boldestMs\x12\x1f\n" +
 	"\vage_unknown\x18\x04 \x01(\bR\n" +
-	"ageUnknown\"\x9b\x01\n" +
+	"ageUnknown\"\xc2\x01\n" +
 	"\x06AtRisk\x12\x16\n" +
 	"\x06events\x18\x01 \x01(\x04R\x06events\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1b\n" +
 	"\toldest_ms\x18\x03 \x01(\x04R\boldestMs\x12%\n" +
 	"\x0eunknown_shards\x18\x04 \x01(\rR\runknownShards\x12\x1f\n" +
 	"\vage_unknown\x18\x05 \x01(\bR\n" +
-	"ageUnknown\"\x93\x01\n" +
+	"ageUnknown\x12%\n" +
+	"\x0eskipped_events\x18\x06 \x01(\x04R\rskippedEvents\"\x93\x01\n" +
 	"\n" +
 	"ShardFault\x12+\n" +
 	"\x06origin\x18\x01 \x01(\v2\x13.meridian.v1.OriginR\x06origin\x12\x14\n" +

@@ -367,9 +367,12 @@ func (x *ShardRange) GetCount() uint32 {
 
 // A region that stores a restricted stream, or once did.
 type StreamRegion struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	State         StreamRegion_State     `protobuf:"varint,2,opt,name=state,proto3,enum=meridian.v1.StreamRegion_State" json:"state,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	State StreamRegion_State     `protobuf:"varint,2,opt,name=state,proto3,enum=meridian.v1.StreamRegion_State" json:"state,omitempty"`
+	// IDs of the nodes that keep the region ERASING until they are replaced, because they have a corrupt volume file that
+	// may hold events of the stream.
+	CorruptNodes  []uint32 `protobuf:"varint,3,rep,packed,name=corrupt_nodes,json=corruptNodes,proto3" json:"corrupt_nodes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -416,6 +419,13 @@ func (x *StreamRegion) GetState() StreamRegion_State {
 		return x.State
 	}
 	return StreamRegion_STATE_UNSPECIFIED
+}
+
+func (x *StreamRegion) GetCorruptNodes() []uint32 {
+	if x != nil {
+		return x.CorruptNodes
+	}
+	return nil
 }
 
 // The regions that may store a stream.
@@ -497,7 +507,11 @@ type StreamSettings struct {
 	Regions *StreamRegions `protobuf:"bytes,45,opt,name=regions,proto3" json:"regions,omitempty"`
 	// Requires feature level 13. If unspecified in `UpdateStream`, the current value is preserved. It can be changed under
 	// the same condition as `regions`. Responses leave the default unspecified.
-	Priority      StreamPriority `protobuf:"varint,46,opt,name=priority,proto3,enum=meridian.v1.StreamPriority" json:"priority,omitempty"`
+	Priority StreamPriority `protobuf:"varint,46,opt,name=priority,proto3,enum=meridian.v1.StreamPriority" json:"priority,omitempty"`
+	// The stream of the same tenant whose regions and priority this stream has and follows, as a dead-letter stream that a
+	// queue creates does. Can be set only in `CreateStream`, which then also needs its permission on that stream, and
+	// rejects other `regions` than that stream's. It has no effect if that stream cannot change its regions.
+	DeadLettersOf string `protobuf:"bytes,47,opt,name=dead_letters_of,json=deadLettersOf,proto3" json:"dead_letters_of,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -607,6 +621,13 @@ func (x *StreamSettings) GetPriority() StreamPriority {
 		return x.Priority
 	}
 	return StreamPriority_STREAM_PRIORITY_UNSPECIFIED
+}
+
+func (x *StreamSettings) GetDeadLettersOf() string {
+	if x != nil {
+		return x.DeadLettersOf
+	}
+	return ""
 }
 
 // Overrides a stream's retention in one region. Unset fields inherit the stream's setting.
@@ -1792,10 +1813,11 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\n" +
 	"ShardRange\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\rR\x05first\x12\x14\n" +
-	"\x05count\x18\x02 \x01(\rR\x05count\"\xc4\x01\n" +
+	"\x05count\x18\x02 \x01(\rR\x05count\"\xe9\x01\n" +
 	"\fStreamRegion\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
-	"\x05state\x18\x02 \x01(\x0e2\x1f.meridian.v1.StreamRegion.StateR\x05state\"i\n" +
+	"\x05state\x18\x02 \x01(\x0e2\x1f.meridian.v1.StreamRegion.StateR\x05state\x12#\n" +
+	"\rcorrupt_nodes\x18\x03 \x03(\rR\fcorruptNodes\"i\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fSTATE_ACTIVE\x10\x01\x12\x12\n" +
@@ -1803,7 +1825,7 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\rSTATE_ERASING\x10\x03\x12\x10\n" +
 	"\fSTATE_ERASED\x10\x04\"%\n" +
 	"\rStreamRegions\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\xce\x06\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xf6\x06\n" +
 	"\x0eStreamSettings\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rR\n" +
@@ -1819,7 +1841,8 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\x11max_message_bytes\x18\v \x01(\x04H\x03R\x0fmaxMessageBytes\x88\x01\x01\x12A\n" +
 	"\x0ecleanup_policy\x18\f \x01(\x0e2\x1a.meridian.v1.CleanupPolicyR\rcleanupPolicy\x124\n" +
 	"\aregions\x18- \x01(\v2\x1a.meridian.v1.StreamRegionsR\aregions\x127\n" +
-	"\bpriority\x18. \x01(\x0e2\x1b.meridian.v1.StreamPriorityR\bpriority\x1a9\n" +
+	"\bpriority\x18. \x01(\x0e2\x1b.meridian.v1.StreamPriorityR\bpriority\x12&\n" +
+	"\x0fdead_letters_of\x18/ \x01(\tR\rdeadLettersOf\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a`\n" +

@@ -559,7 +559,7 @@ func (x *RemovalLosses) GetUnreachableOtherNodes() []uint32 {
 	return nil
 }
 
-// The end of a lane that a forced removal loses.
+// A part of a lane that a forced removal loses.
 type LaneLoss struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	Tenant    string                 `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
@@ -573,8 +573,11 @@ type LaneLoss struct {
 	Events uint64 `protobuf:"varint,6,opt,name=events,proto3" json:"events,omitempty"`
 	// Time at which the event before `first_offset` was received, in milliseconds since the Unix epoch. 0 if there is none.
 	LastSurvivingMs uint64 `protobuf:"varint,7,opt,name=last_surviving_ms,json=lastSurvivingMs,proto3" json:"last_surviving_ms,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Set if the row describes older events: the offset after them, from which another region has the lane. That region
+	// was added with a later start of history, or has a shorter retention. `last_surviving_ms` is then 0.
+	EndOffset     *uint64 `protobuf:"varint,8,opt,name=end_offset,json=endOffset,proto3,oneof" json:"end_offset,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LaneLoss) Reset() {
@@ -652,6 +655,13 @@ func (x *LaneLoss) GetEvents() uint64 {
 func (x *LaneLoss) GetLastSurvivingMs() uint64 {
 	if x != nil {
 		return x.LastSurvivingMs
+	}
+	return 0
+}
+
+func (x *LaneLoss) GetEndOffset() uint64 {
+	if x != nil && x.EndOffset != nil {
+		return *x.EndOffset
 	}
 	return 0
 }
@@ -860,7 +870,7 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x05lanes\x18\x02 \x03(\v2\x15.meridian.v1.LaneLossR\x05lanes\x12#\n" +
 	"\romitted_lanes\x18\x03 \x01(\x04R\fomittedLanes\x12+\n" +
 	"\x11unreachable_nodes\x18\x04 \x03(\rR\x10unreachableNodes\x126\n" +
-	"\x17unreachable_other_nodes\x18\x05 \x03(\rR\x15unreachableOtherNodes\"\xd7\x01\n" +
+	"\x17unreachable_other_nodes\x18\x05 \x03(\rR\x15unreachableOtherNodes\"\x8a\x02\n" +
 	"\bLaneLoss\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x16\n" +
 	"\x06stream\x18\x02 \x01(\tR\x06stream\x12\x1c\n" +
@@ -868,7 +878,10 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x06origin\x18\x04 \x01(\tR\x06origin\x12!\n" +
 	"\ffirst_offset\x18\x05 \x01(\x04R\vfirstOffset\x12\x16\n" +
 	"\x06events\x18\x06 \x01(\x04R\x06events\x12*\n" +
-	"\x11last_surviving_ms\x18\a \x01(\x04R\x0flastSurvivingMs\"\x14\n" +
+	"\x11last_surviving_ms\x18\a \x01(\x04R\x0flastSurvivingMs\x12\"\n" +
+	"\n" +
+	"end_offset\x18\b \x01(\x04H\x00R\tendOffset\x88\x01\x01B\r\n" +
+	"\v_end_offset\"\x14\n" +
 	"\x12ListRegionsRequest\"J\n" +
 	"\x13ListRegionsResponse\x123\n" +
 	"\aregions\x18\x01 \x03(\v2\x19.meridian.v1.RegionStatusR\aregions\"\xe2\x01\n" +
@@ -952,6 +965,7 @@ func file_meridian_v1_topology_proto_init() {
 	}
 	file_meridian_v1_cluster_proto_init()
 	file_meridian_v1_common_proto_init()
+	file_meridian_v1_topology_proto_msgTypes[8].OneofWrappers = []any{}
 	file_meridian_v1_topology_proto_msgTypes[11].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{

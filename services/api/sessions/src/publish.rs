@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::session::ProtocolSession;
 use meridian_gateway::publish::batch::{AckPolicy, BatchMemory, BatchSource, CheckedBatch};
+use meridian_gateway::publish::durability::FramePosition;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::call_limits::BATCH_OVERHEAD_BYTES;
 
@@ -62,6 +63,8 @@ impl ProtocolSession {
         let late_frame =
             require_regions.then(|| under_replicated_frames.lock().get(&shard).copied()).flatten();
         if let Some(frame) = late_frame {
+            // A region that skipped the earlier frame can still store this batch.
+            let frame = FramePosition { tenant_and_hlc: None, ..frame };
             gateway.wait_for_regions(frame, min_regions, deadline).await;
             if gateway.regions_storing_frame(frame).len() < min_regions as usize {
                 return Err(too_few_regions_error(&stream_row, "the batch was not stored"));

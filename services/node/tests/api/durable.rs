@@ -129,7 +129,8 @@ async fn region_is_no_copy_of_the_events_that_it_skipped() {
     let us = TestNode::start().await;
     us.create_stream("a", 1).await;
     let one_event = || publish_request("a", vec![event_with_value("x")]);
-    let skipped = first_position(&us.publish(one_event()).await.unwrap());
+    let producer = Some(v1::Producer { id: us.init_producer().await, epoch: 0, sequence: 0 });
+    let skipped = first_position(&us.publish(v1::PublishRequest { producer, ..one_event() }).await.unwrap());
     let history_from_ms = SystemClock.now().0 + 1;
     wait_until("the history starts", async || SystemClock.now().0 >= history_from_ms).await;
     let copied = first_position(&us.publish(one_event()).await.unwrap());
@@ -141,6 +142,9 @@ async fn region_is_no_copy_of_the_events_that_it_skipped() {
     assert_eq!(stored_and_missing_regions(&position), (vec!["us", "eu"], 0));
     let position = await_durable(&us, &skipped, SHORT_DEADLINE_MS).await.unwrap();
     assert_eq!(stored_and_missing_regions(&position), (vec!["us"], 1));
+    let retry = v1::PublishRequest { producer, ..two_region_publish_request("a", SHORT_DEADLINE_MS) };
+    let position = first_position(&us.publish(retry).await.unwrap());
+    assert_eq!((position.offset, stored_and_missing_regions(&position)), (0, (vec!["us"], 1)));
 
     wait_until("only the skipped event is at risk", async || {
         let lag = us.cluster().get_lag(v1::GetLagRequest::default()).await.unwrap().into_inner();

@@ -32,7 +32,18 @@ pub trait DurabilityWaiter: Send {
 struct DurabilityWait {
     /// How many other regions must have the frame.
     required_regions: usize,
+    /// Regions that report the frame as durable without storing its events.
+    ignored_regions: Vec<String>,
     waiter: Box<dyn DurabilityWaiter>,
+}
+
+impl DurabilityWait {
+    fn is_satisfied(&self, seq: Seq, marks: &[(RegionName, DurableMark)]) -> bool {
+        let is_ignored =
+            |region: &RegionName| self.ignored_regions.iter().any(|name| name == region.as_str());
+        let copies = marks.iter().filter(|(region, mark)| mark.seq >= seq && !is_ignored(region));
+        copies.count() >= self.required_regions
+    }
 }
 
 /// The waiters of one shard, ordered by seq and then by arrival.
@@ -77,21 +88,23 @@ impl DurableMarks {
         is_newer
     }
 
-    /// Notifies `waiter` once `required_regions` other regions have frame `seq`. If enough regions already have the
-    /// frame, notifies `waiter` immediately.
+    /// Notifies `waiter` once `required_regions` other regions, not counting `ignored_regions`, have frame `seq`. If
+    /// enough regions already have the frame, notifies `waiter` immediately.
     pub fn notify_when_durable(
         &self,
         shard: ShardId,
         seq: Seq,
         required_regions: usize,
+        ignored_regions: Vec<String>,
         waiter: Box<dyn DurabilityWaiter>,
     ) {
+        let wait = DurabilityWait { required_regions, ignored_regions, waiter };
         let mut registry = self.waiters.lock();
-        if self.regions_with_frame(shard, seq).len() >= required_regions {
+        if wait.is_satisfied(seq, &self.for_shard(shard)) {
             drop(registry);
-            return waiter.notify();
+            return wait.waiter.notify();
         }
-        registry.add(shard, seq, DurabilityWait { required_regions, waiter });
+        registry.add(shard, seq, wait);
     }
 
     /// Notifies the waiters of `shard` whose frame is now in enough regions.
@@ -100,15 +113,11 @@ impl DurableMarks {
         {
             let mut registry = self.waiters.lock();
             let Some(waiting) = registry.shards.get_mut(&shard) else { return };
-            let mut marks: Vec<Seq> = self.for_shard(shard).into_iter().map(|(_, mark)| mark.seq).collect();
-            marks.sort_unstable_by(|one, other| other.cmp(one));
-            let Some(highest_seq) = marks.first() else { return };
-            let has_enough_regions = |(seq, _): &(Seq, u64), waiting: &mut DurabilityWait| {
-                marks.get(waiting.required_regions.saturating_sub(1)).is_some_and(|mark| mark >= seq)
-            };
+            let marks = self.for_shard(shard);
+            let Some(highest_seq) = marks.iter().map(|(_, mark)| mark.seq).max() else { return };
             ready_waiters.extend(
                 waiting
-                    .extract_if(..=(*highest_seq, u64::MAX), has_enough_regions)
+                    .extract_if(..=(highest_seq, u64::MAX), |(seq, _), wait| wait.is_satisfied(*seq, &marks))
                     .map(|(_, waiting)| waiting.waiter),
             );
             if waiting.is_empty() {
@@ -194,12 +203,14 @@ mod tests {
                 shard,
                 Seq(seq),
                 required_regions,
+                vec!["skipping".to_owned()],
                 Box::new(CountingWaiter(notifications.clone(), true)),
             );
             move || notifications.load(Ordering::Relaxed)
         };
         let (one_region_calls, later_seq_calls, two_region_calls) =
             (add_waiter(5, 1), add_waiter(6, 1), add_waiter(5, 2));
+        report_mark("skipping", 99);
         report_mark("eu", 4);
         assert_eq!((one_region_calls(), later_seq_calls(), two_region_calls()), (0, 0, 0));
         report_mark("eu", 5);
@@ -219,7 +230,13 @@ mod tests {
         let (marks_by_shard, notifications) = (DurableMarks::default(), Arc::new(AtomicU32::new(0)));
         for seq in 0..10 * MIN_WAITERS_FOR_SWEEP as u64 {
             let waiter = CountingWaiter(notifications.clone(), seq % 100 == 0);
-            marks_by_shard.notify_when_durable(ShardId::default(), Seq(seq + 1), 1, Box::new(waiter));
+            marks_by_shard.notify_when_durable(
+                ShardId::default(),
+                Seq(seq + 1),
+                1,
+                Vec::new(),
+                Box::new(waiter),
+            );
         }
         assert!(
             marks_by_shard.waiters.lock().waiter_count <= MIN_WAITERS_FOR_SWEEP + 103,

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use meridian_metadata::catalog::{Membership, StreamRow};
 use meridian_mirror::{DurabilityWaiter, HistoryLimit};
 use meridian_shard::Ack;
-use meridian_types::{Hlc, Lane, Offset, Seq, ShardId};
+use meridian_types::{Hlc, Lane, Offset, Seq, ShardId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -22,6 +22,8 @@ use meridian_reads::residency::first_shard;
 pub struct FramePosition {
     pub shard: ShardId,
     pub seq: Seq,
+    /// Determines whether a region that was added with `--from` skips the frame. With `None`, no region skips it.
+    pub tenant_and_hlc: Option<(TenantId, Hlc)>,
 }
 
 struct OneshotDurabilityWaiter(oneshot::Sender<()>);
@@ -86,15 +88,27 @@ impl Gateway {
     pub fn frame_position(&self, ack: &Ack) -> FramePosition {
         // Use the origin in the ack, because a retried batch may have been stored in the log of an earlier incarnation
         // of the region.
-        let set = self.catalog().state().stream(ack.lane.stream).and_then(|row| row.shards);
+        let (set, tenant) = self
+            .catalog()
+            .state()
+            .stream(ack.lane.stream)
+            .map_or((None, None), |row| (row.shards, Some(row.tenant)));
         let local_shard = self.host().local_shard_id(ack.lane.stream, ack.lane.partition, set);
-        FramePosition { shard: ShardId { origin: ack.lane.origin, ..local_shard }, seq: ack.seq }
+        FramePosition {
+            shard: ShardId { origin: ack.lane.origin, ..local_shard },
+            seq: ack.seq,
+            tenant_and_hlc: tenant.map(|tenant| (tenant, ack.hlc)),
+        }
     }
 
     /// Returns the names of the regions that durably store `frame`: this region, followed by each region that has
     /// reported the frame as durable.
     pub fn regions_storing_frame(&self, frame: FramePosition) -> Vec<String> {
         let mut regions = self.durable_marks().regions_with_frame(frame.shard, frame.seq);
+        if !regions.is_empty() {
+            let skipping_regions = self.regions_skipping_frame(frame);
+            regions.retain(|region| !skipping_regions.contains(region));
+        }
         regions.insert(0, self.local_node().region.to_string());
         regions
     }
@@ -103,14 +117,20 @@ impl Gateway {
     pub async fn wait_for_regions(&self, frame: FramePosition, min_regions: u32, deadline: Instant) {
         if min_regions > 1 {
             let (sender, durable_rx) = oneshot::channel();
-            self.durable_marks().notify_when_durable(
-                frame.shard,
-                frame.seq,
-                min_regions as usize - 1,
-                Box::new(OneshotDurabilityWaiter(sender)),
-            );
+            self.notify_when_durable(frame, min_regions, Box::new(OneshotDurabilityWaiter(sender)));
             let _ = tokio::time::timeout_at(deadline, durable_rx).await;
         }
+    }
+
+    /// Notifies `waiter` once `min_regions` regions, including this one, store a frame.
+    pub(crate) fn notify_when_durable(
+        &self,
+        frame: FramePosition,
+        min_regions: u32,
+        waiter: Box<dyn DurabilityWaiter>,
+    ) {
+        let (other_regions, ignored) = (min_regions as usize - 1, self.regions_skipping_frame(frame));
+        self.durable_marks().notify_when_durable(frame.shard, frame.seq, other_regions, ignored, waiter);
     }
 
     /// Fills in `position` with the regions that have durably stored `frame`, and the number of further regions needed
@@ -166,30 +186,22 @@ impl Gateway {
                 "lane {lane} has no event at offset {offset}: the event was never written, or has been deleted"
             ))
         })?;
-        let skipping_regions = self.regions_skipping_event(&row, lane, hlc);
+        let frame = FramePosition { tenant_and_hlc: Some((row.tenant, hlc)), ..frame };
         let mut position =
             v1::Position { lane: Some(lane.into()), offset: offset.0, hlc: hlc.0, ..v1::Position::default() };
-        let mut required_reports = request.regions;
-        loop {
-            self.wait_for_regions(frame, required_reports, deadline).await;
-            position.regions = self.regions_storing_frame(frame);
-            // If this round's reports do not suffice, the next round waits for one more.
-            required_reports = position.regions.len() as u32 + 1;
-            position.regions.retain(|region| !skipping_regions.contains(region));
-            position.missing_regions = request.regions.saturating_sub(position.regions.len() as u32);
-            if position.missing_regions == 0 || Instant::now() >= deadline {
-                return Ok(v1::AwaitDurableResponse { position: Some(position) });
-            }
-        }
+        self.wait_for_regions(frame, request.regions, deadline).await;
+        self.set_durable_regions(&mut position, frame, request.regions);
+        Ok(v1::AwaitDurableResponse { position: Some(position) })
     }
 
-    /// Returns the names of the regions whose history starts after an event. They report its frame as durable, but
-    /// store only a checkpoint in its place.
-    fn regions_skipping_event(&self, row: &StreamRow, lane: Lane, hlc: Hlc) -> Vec<String> {
+    /// Returns the names of the regions whose history starts after a frame. They report the frame as durable, but store
+    /// only a checkpoint in its place.
+    fn regions_skipping_frame(&self, frame: FramePosition) -> Vec<String> {
+        let Some((tenant, hlc)) = frame.tenant_and_hlc else { return Vec::new() };
         let state = self.catalog().state();
         let skipping_regions = state.all_regions().filter(|region| {
             let limit = region.history_start().map(|start| HistoryLimit { region: region.id, start });
-            limit.is_some_and(|limit| limit.excludes(lane.origin, row.tenant, hlc))
+            limit.is_some_and(|limit| limit.excludes(frame.shard.origin, tenant, hlc))
         });
         skipping_regions.map(|region| region.name.to_string()).collect()
     }
@@ -206,7 +218,11 @@ impl Gateway {
             Ok((self.reads().peers().find_frame(node, lane, offset).await?, BTreeSet::new()))
         };
         let responses = self.reads().gather_all([shard], find_locally, find_remotely).await?;
-        Ok(responses.into_iter().flatten().next().map(|(seq, hlc)| (FramePosition { shard, seq }, hlc)))
+        Ok(responses
+            .into_iter()
+            .flatten()
+            .next()
+            .map(|(seq, hlc)| (FramePosition { shard, seq, tenant_and_hlc: None }, hlc)))
     }
 
     /// Returns the frame that contains an event in this node's replica.

@@ -152,7 +152,7 @@ impl BatchReply {
         }
         drop(response);
         let waiter = Box::new(ResponseWaiter(Arc::downgrade(&self.response)));
-        gateway.durable_marks().notify_when_durable(frame.shard, frame.seq, min_regions as usize - 1, waiter);
+        gateway.notify_when_durable(frame, min_regions, waiter);
     }
 
     fn send_now(&self, result: Result<Ack, PublishRejection>) {

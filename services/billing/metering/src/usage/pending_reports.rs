@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     fn position_at(seq: u64) -> FramePosition {
-        FramePosition { shard: ShardId::default(), seq: Seq(seq) }
+        FramePosition { shard: ShardId::default(), seq: Seq(seq), tenant_and_hlc: None }
     }
 
     #[test]

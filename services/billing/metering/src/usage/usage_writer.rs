@@ -132,7 +132,14 @@ impl UsageMeter {
             };
             let (last_written_fact, lane_end) = *fact_awaiting_mirror.get_or_insert_with(|| {
                 let last_applied_fact = self.ledger_state().last_sync.borrow().last_fact_number;
-                (last_applied_fact, FramePosition { shard: shard.id, seq: shard.progress().appended_seq })
+                (
+                    last_applied_fact,
+                    FramePosition {
+                        shard: shard.id,
+                        seq: shard.progress().appended_seq,
+                        tenant_and_hlc: None,
+                    },
+                )
             });
             if last_written_fact < first_pending_fact {
                 fact_awaiting_mirror = None;

@@ -181,14 +181,14 @@ pub enum Workload {
     WriteFile(usize, DiskSpace),
 }
 
-/// What happens to a node's index before the node restarts.
+/// Treatment of a node's index before a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Index {
     Kept,
     Deleted,
 }
 
-/// Where a disk baseline writes.
+/// The kind of disk space that a disk baseline writes to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskSpace {
     /// Over an existing file, so that a sync changes no file system metadata.

@@ -63,7 +63,7 @@ pub struct CaseOutcome {
     pub consumed: Option<f64>,
     /// Server CPU seconds per consumed event.
     pub consume_cpu: Option<f64>,
-    /// What the disk wrote during the load.
+    /// Disk writes during the load.
     pub disk: Option<DiskWriteRate>,
     /// Time from an event's scheduled send time to its ack. If the load has no fixed rate, the actual send time is
     /// used.

@@ -36,7 +36,7 @@ const MEMORY_FILE_SYSTEM: &str = "/dev/shm";
 /// Free space that the destination needs for the backlog and its spare files.
 const MIN_FREE_MEMORY_BYTES: u64 = 4 << 30;
 
-/// Where the destination stores its data.
+/// Storage medium of the destination node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DestinationStorage {
     SharedDisk,

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_shard::{CleanerConfig, DiskFullPolicy, OpenError, Publish};
-use meridian_storage::Disk;
 use meridian_storage::index::MemoryKeyValue;
 use meridian_storage::volume::file_name;
+use meridian_storage::{Disk, FrameLocation};
 use meridian_types::{Lane, Offset, Partition, ShardId, ShardNo, StreamId};
 
 use crate::node::{LOCAL_ORIGIN, NodeProcess, STREAM, SimNode, build_publish, partition_in_shard, runtime};
@@ -44,6 +44,14 @@ async fn publish_to_both_shards(process: &NodeProcess) {
         let publish = Publish { stream: StreamId(2), ..build_publish(SET_PARTITION, sequence, 1, 0) };
         set_shard.publish(publish).await.expect("an ack");
     }
+}
+
+async fn first_set_frame_location(process: &NodeProcess) -> FrameLocation {
+    let handle = process.host.get(SET_SHARD).expect("an open shard");
+    handle.watch_progress().wait_for(|now| now.applied == now.appended_seq).await.expect("a task");
+    let lane = Lane { stream: StreamId(2), partition: SET_PARTITION, origin: LOCAL_ORIGIN };
+    let frame = process.index.find_frame(lane, Offset::ZERO).expect("an index");
+    frame.expect("a frame").location
 }
 
 /// Returns the number of a corrupt file that prevents the purge.
@@ -130,11 +138,7 @@ fn erases_a_shard_with_a_corrupt_event() {
     let mut node = SimNode::new(3);
     run_process(&mut node, async |node, process| {
         publish_to_both_shards(process).await;
-        let handle = process.host.get(SET_SHARD).expect("an open shard");
-        handle.watch_progress().wait_for(|now| now.applied == now.appended_seq).await.expect("a task");
-        let lane = Lane { stream: StreamId(2), partition: SET_PARTITION, origin: LOCAL_ORIGIN };
-        let frame = process.index.find_frame(lane, Offset::ZERO).expect("an index");
-        let location = frame.expect("a frame").location;
+        let location = first_set_frame_location(process).await;
         let last_byte = location.byte_offset + u64::from(location.len) - 1;
         assert!(node.disk.flip_bits(&file_name(location.file_number), last_byte, 1));
         node.erased_shards.lock().push(SET_SHARD.no);
@@ -148,11 +152,7 @@ fn reports_a_file_whose_corrupt_header_prevents_the_purge() {
     let mut node = SimNode::new(4);
     run_process(&mut node, async |node, process| {
         publish_to_both_shards(process).await;
-        let handle = process.host.get(SET_SHARD).expect("an open shard");
-        handle.watch_progress().wait_for(|now| now.applied == now.appended_seq).await.expect("a task");
-        let lane = Lane { stream: StreamId(2), partition: SET_PARTITION, origin: LOCAL_ORIGIN };
-        let frame = process.index.find_frame(lane, Offset::ZERO).expect("an index");
-        let location = frame.expect("a frame").location;
+        let location = first_set_frame_location(process).await;
         assert!(node.disk.flip_bits(&file_name(location.file_number), location.byte_offset + 16, 1));
         node.erased_shards.lock().push(SET_SHARD.no);
         assert_eq!(erase_and_purge(process).await, Some(location.file_number));

@@ -320,9 +320,12 @@ impl FetchCollector {
         self.budget.used_bytes == 0
     }
 
-    /// Whether at least `min_bytes` have been collected, or the response is full.
+    /// Whether at least `min_bytes` are available, or the response is full. As in Kafka, a partition with more data
+    /// than fits counts with its whole limit, because whole batches rarely add up to a limit exactly.
     pub fn has_enough_bytes(&self, min_bytes: usize) -> bool {
-        self.budget.used_bytes >= min_bytes || self.budget.remaining_bytes == 0
+        let full_partitions = self.partitions.iter().flatten().filter(|read| read.is_out_of_space);
+        let unfilled_bytes: usize = full_partitions.map(|read| read.budget.remaining_bytes).sum();
+        self.budget.used_bytes + unfilled_bytes >= min_bytes || self.budget.remaining_bytes == 0
     }
 
     /// Whether more data can be read without waiting.
@@ -488,6 +491,18 @@ mod tests {
         tiny_limit_collector.next_reads();
         tiny_limit_collector.add_results(vec![read_result(0..2, 2), read_result(0..2, 2)]);
         assert_eq!(batch_counts(tiny_limit_collector), [1, 0]);
+    }
+
+    #[test]
+    fn backlog_satisfies_min_bytes_although_another_partition_is_idle() {
+        let limit = stored_batch(0).len() + 1;
+        for (partition_bytes, total_bytes) in [(limit, 10 * limit), (10 * limit, limit)] {
+            let mut collector = new_collector(&[0, 0], partition_bytes, total_bytes);
+            collector.next_reads();
+            collector.add_results(vec![read_result(0..2, 2), read_result(0..0, 0)]);
+            assert!(collector.has_enough_bytes(partition_bytes));
+            assert!(!collector.has_enough_bytes(partition_bytes + 1));
+        }
     }
 
     #[test]

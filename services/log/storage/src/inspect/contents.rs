@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
+use meridian_types::checksum::crc32c;
 use meridian_types::{Lane, LogEpoch, Offset, Seq, ShardId, TenantId};
 
 use crate::aligned::BLOCK_BYTES;
@@ -260,5 +261,5 @@ impl VolumeContents {
 fn payload_crc_matches(header: &FrameHeader, location: FrameLocation, file: &[u8]) -> bool {
     let payload_start = location.byte_offset as usize + FRAME_HEADER_BYTES;
     let payload = file.get(payload_start..location.byte_offset as usize + location.len as usize);
-    payload.is_some_and(|payload| crc32c::crc32c(payload) == header.payload_crc)
+    payload.is_some_and(|payload| crc32c(payload) == header.payload_crc)
 }

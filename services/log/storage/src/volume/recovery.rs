@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use meridian_types::checksum::crc32c;
 use meridian_types::{Seq, ShardId, counted};
 
 use super::error::VolumeError;
@@ -507,7 +508,7 @@ impl<'a> Recovery<'a> {
                 // The round's CRC covers the payloads, so check a payload's own CRC only if the round's CRC did not
                 // match.
                 let is_intact = integrity == RoundIntegrity::Intact
-                    || crc32c::crc32c(&remaining_bytes[FRAME_HEADER_BYTES..frame_len]) == header.payload_crc;
+                    || crc32c(&remaining_bytes[FRAME_HEADER_BYTES..frame_len]) == header.payload_crc;
                 if !is_intact {
                     damaged_frames.push((header.shard_id(), header.seq));
                 }

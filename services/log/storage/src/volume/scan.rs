@@ -3,6 +3,7 @@
 //! A scan reports only what is intact. Recovery, which sees all files in order, decides which frames are valid.
 
 use meridian_types::ShardId;
+use meridian_types::checksum::crc32c;
 
 use super::file_header::{FileHeader, FileHeaderError};
 use super::integrity::RoundIntegrity;
@@ -147,7 +148,7 @@ fn parse_entries(
             };
             let frame_len = header.frame_len();
             let is_intact = round_is_intact
-                || crc32c::crc32c(&remaining_bytes[FRAME_HEADER_BYTES..frame_len]) == header.payload_crc;
+                || crc32c(&remaining_bytes[FRAME_HEADER_BYTES..frame_len]) == header.payload_crc;
             let location = FrameLocation {
                 file_number,
                 byte_offset: body_offset + byte_offset as u64,

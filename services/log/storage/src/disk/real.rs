@@ -269,7 +269,7 @@ pub(super) fn read_uncached(
 
 /// Reads whole aligned blocks with O_DIRECT. Fails with `InvalidInput` if the file system does not support it.
 fn read_direct(data_dir: &DataDir, path: &Path, buf: &mut [u8], byte_offset: u64) -> io::Result<()> {
-    // Open the O_DIRECT descriptor on demand to save descriptors, since only recovery and verification read this way.
+    // Open the O_DIRECT descriptor on demand. That saves descriptors, and costs little compared with a disk read.
     let direct_file = OpenOptions::new().read(true).custom_flags(OFlag::O_DIRECT.bits()).open(path);
     let direct_file = direct_file.map_err(|error| data_dir.annotate_error(error))?;
     if is_aligned(buf, byte_offset) {

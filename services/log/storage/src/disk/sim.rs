@@ -59,6 +59,7 @@ struct SimDiskState {
     has_crashed: bool,
     syncs_until_failure: Option<u64>,
     writes_until_failure: Option<u64>,
+    writes_until_no_space: Option<u64>,
 }
 
 enum DirectoryChange {
@@ -99,6 +100,7 @@ impl SimDisk {
             has_crashed: false,
             syncs_until_failure: None,
             writes_until_failure: None,
+            writes_until_no_space: None,
         };
         Self { state: Arc::new(Mutex::new(state)) }
     }
@@ -160,6 +162,12 @@ impl SimDisk {
     /// still stores a random prefix of its data.
     pub fn fail_write(&self, after_successes: u64) {
         self.state.lock().writes_until_failure = Some(after_successes);
+    }
+
+    /// Like [`SimDisk::fail_write`], but with ENOSPC. A copy-on-write file system or a thinly provisioned disk can run
+    /// out of space on an overwrite.
+    pub fn fail_write_with_no_space(&self, after_successes: u64) {
+        self.state.lock().writes_until_no_space = Some(after_successes);
     }
 
     /// Sets the maximum total size of all files.
@@ -244,6 +252,7 @@ impl SimDiskState {
         self.has_crashed = false;
         self.syncs_until_failure = None;
         self.writes_until_failure = None;
+        self.writes_until_no_space = None;
     }
 
     fn used_bytes(&self) -> u64 {
@@ -497,6 +506,11 @@ impl DiskFile for SimFile {
                 let partial_write_len = state.rng.random_range(0..=bytes.len());
                 content.write(byte_offset, &bytes[..partial_write_len]);
                 return Err(io::Error::other("simulated EIO"));
+            }
+            if should_fail(&mut state.writes_until_no_space) {
+                let partial_write_len = state.rng.random_range(0..=bytes.len());
+                content.write(byte_offset, &bytes[..partial_write_len]);
+                return Err(io::ErrorKind::StorageFull.into());
             }
             if growth_bytes > free_bytes {
                 content.write(byte_offset, &bytes[..bytes.len() - (growth_bytes - free_bytes) as usize]);

@@ -154,9 +154,6 @@ pub struct Volume {
     read_caches: Arc<ReadCaches>,
     /// The rounds that have begun and are not yet reported as synced, oldest first. At most two.
     rounds_in_flight: VecDeque<RoundInFlight>,
-    /// Whether the write position may hold the header of a round that ran out of space. The next round is not
-    /// overlapped, because after a crash the old header's length could hide the overlapping round from recovery.
-    has_abandoned_round: bool,
     /// Round buffers that are not in use.
     spare_builders: Vec<RoundBuilder>,
     /// Called with the timing of each non-empty round.
@@ -269,7 +266,6 @@ impl Volume {
             replay_points: PendingReplayPoints::default(),
             read_caches: Arc::new(ReadCaches::new(config.file_bytes)),
             rounds_in_flight: VecDeque::new(),
-            has_abandoned_round: false,
             spare_builders: Vec::new(),
             round_observer: None,
             fatal_error: None,

@@ -119,8 +119,9 @@ pub(super) struct WritePosition {
     pub file_len: u64,
     /// Whether the rest of the file may hold old data from before the file was recycled.
     pub may_have_stale_data: bool,
-    /// The offset of an overlapping round whose predecessor was torn, until that round is erased.
-    pub orphaned_round_offset: Option<u64>,
+    /// The offsets of discarded rounds whose headers are not yet erased: an overlapping round whose predecessor was
+    /// torn, or the rounds that were in flight when the disk became full.
+    pub discarded_round_offsets: Vec<u64>,
 }
 
 pub(super) struct RecoveryOutcome {
@@ -299,7 +300,7 @@ impl<'a> Recovery<'a> {
             file_len,
             may_have_stale_data: has_leftover_data,
             other_descriptor: None,
-            orphaned_round_offset,
+            discarded_round_offsets: orphaned_round_offset.into_iter().collect(),
         }))
     }
 
@@ -559,9 +560,8 @@ impl<'a> Recovery<'a> {
             let (file, byte_offset) = (next_write_position.file_number, next_write_position.byte_offset);
             let torn_len = match &self.suspect_range {
                 Some(SuspectRange { bad_round: Some((header, _)), .. }) => Some(header.padded_len()),
-                _ => {
-                    next_write_position.orphaned_round_offset.map(|orphan| orphan.saturating_sub(byte_offset))
-                }
+                _ => (next_write_position.discarded_round_offsets.first())
+                    .map(|orphan| orphan.saturating_sub(byte_offset)),
             };
             self.recovered.torn_tail =
                 torn_len.map(|intended_bytes| TornTail { file, byte_offset, intended_bytes });

@@ -30,7 +30,7 @@ impl Volume {
 
     pub(super) fn roll_to(&mut self, spare_name: String) -> Result<(), WriteError> {
         assert!(!self.has_round_in_flight(), "a round is in flight");
-        if let Err(error) = self.erase_orphaned_round() {
+        if let Err(error) = self.erase_discarded_rounds() {
             self.file_pool.put_back(spare_name);
             return Err(error);
         }
@@ -80,7 +80,7 @@ impl Volume {
             file_len,
             may_have_stale_data,
             other_descriptor: None,
-            orphaned_round_offset: None,
+            discarded_round_offsets: Vec::new(),
         });
         Ok(())
     }

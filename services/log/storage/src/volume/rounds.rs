@@ -110,7 +110,6 @@ impl Volume {
     /// Release 0.2.0 cannot read a volume with such a round.
     pub fn can_overlap(&mut self, body_bytes: usize) -> bool {
         self.rounds_in_flight.len() == 1
-            && !self.has_abandoned_round
             && self.rounds_in_flight[0].state == RoundState::Running
             && self.fits_in_file(padded_round_len(body_bytes as u64) + BLOCK_BYTES as u64)
             && self.open_second_descriptor()
@@ -218,7 +217,7 @@ impl Volume {
     /// Rolls to a new file if the round does not fit in the current one.
     fn make_room_for(&mut self, builder: &RoundBuilder) -> Result<(), WriteError> {
         assert!(self.rounds_in_flight.len() < 2, "two rounds are in flight");
-        self.erase_orphaned_round()?;
+        self.erase_discarded_rounds()?;
         // Leave one block of the file free for the empty write round that may follow this write.
         let empty_round_bytes = if builder.entry_count() > 0 { BLOCK_BYTES as u64 } else { 0 };
         if !self.fits_in_file(builder.padded_len() + empty_round_bytes) {
@@ -239,14 +238,13 @@ impl Volume {
         self.rounds_in_flight.iter().map(|round| round.padded_len).sum()
     }
 
-    /// Erases the header of a round whose predecessor was torn. Must precede any other write, because recovery would
-    /// accept the round once a new round has taken its predecessor's number.
-    pub(super) fn erase_orphaned_round(&mut self) -> Result<(), WriteError> {
-        if let Some(position) = &mut self.write_position
-            && let Some(byte_offset) = position.orphaned_round_offset
-        {
+    /// Erases the headers of discarded rounds. Must precede any other write, because new rounds reuse their numbers,
+    /// and recovery could then accept a discarded round as part of the log.
+    pub(super) fn erase_discarded_rounds(&mut self) -> Result<(), WriteError> {
+        let Some(position) = &mut self.write_position else { return Ok(()) };
+        while let Some(&byte_offset) = position.discarded_round_offsets.last() {
             zero_durably(&*position.file, byte_offset, BLOCK_BYTES as u64)?;
-            position.orphaned_round_offset = None;
+            position.discarded_round_offsets.pop();
         }
         Ok(())
     }
@@ -305,11 +303,11 @@ impl Volume {
             (_, RoundState::Synced) if !invariants::must_await_earlier_rounds() => {}
             (RoundState::Running, _) | (RoundState::NoSpace, RoundState::Running) => return Ok(None),
             (RoundState::NoSpace, _) => {
+                position.discarded_round_offsets.push(position.byte_offset);
                 if self.rounds_in_flight.len() > 1 {
-                    position.orphaned_round_offset = Some(position.byte_offset + oldest.padded_len);
+                    position.discarded_round_offsets.push(position.byte_offset + oldest.padded_len);
                 }
                 self.rounds_in_flight.clear();
-                self.has_abandoned_round = true;
                 return Err(WriteError::NoSpace);
             }
         }
@@ -336,7 +334,6 @@ impl Volume {
             })
         };
         self.next_round += 1;
-        self.has_abandoned_round = false;
         self.last_round_empty = round.locations.is_empty();
         for (shard, log_end) in round.log_ends {
             self.log_ends.insert(shard, ShardLogEnd { location: resolve(log_end.location), ..log_end });

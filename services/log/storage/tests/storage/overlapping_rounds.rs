@@ -1,4 +1,4 @@
-//! Tests two rounds in flight: the order of acknowledgements, failed syncs, and recovery from torn and corrupt rounds.
+//! Tests two rounds in flight: the order of acknowledgements, failed syncs, full disks, torn and corrupt rounds.
 
 use std::io;
 use std::sync::Arc;
@@ -123,6 +123,80 @@ fn reports_corruption_of_overlapped_round_once_a_later_write_proves_its_sync() {
     }
 }
 
+/// Runs two rounds, of which one or both run out of space. The seed selects which, and the order in which they end.
+/// Returns a model of the acknowledged frames.
+fn run_pair_on_full_disk(disk: &SimDisk, volume: &mut Volume, seed: u64) -> VolumeModel {
+    let failures = [[true, false], [false, true], [true, true]][(seed % 3) as usize];
+    let (first, second) = begin_pair(volume);
+    let mut writes = [first, second];
+    for (write, fails) in writes.iter_mut().zip(failures) {
+        if fails {
+            disk.fail_write_with_no_space(0);
+        }
+        write.run();
+    }
+    if seed % 2 == 1 {
+        writes.reverse();
+    }
+    let mut model = VolumeModel::default();
+    for (write, is_last) in writes.into_iter().zip([false, true]) {
+        volume.end_round(write).unwrap();
+        let mut result = volume.take_synced_round();
+        while matches!(result, Ok(Some(_))) {
+            next_entry(&mut model, 1000);
+            result = volume.take_synced_round();
+        }
+        assert_eq!(matches!(result, Err(WriteError::NoSpace)), is_last, "seed {seed}: {result:?}");
+    }
+    assert_eq!(model.shards.values().flatten().count(), usize::from(!failures[0]), "seed {seed}");
+    model
+}
+
+#[test]
+fn rounds_discarded_on_a_full_disk_never_replace_later_rounds() {
+    for (seed, starts_new_file) in (0..48).flat_map(|seed| [(seed, false), (seed, true)]) {
+        let disk = formatted_disk(seed);
+        let (mut volume, _) = open(&disk);
+        let mut model = run_pair_on_full_disk(&disk, &mut volume, seed);
+        // The erasure of the discarded rounds can run out of space too.
+        disk.fail_write_with_no_space(0);
+        assert!(matches!(
+            volume.write_round(&[next_entry(&mut model.clone(), 20)]),
+            Err(WriteError::NoSpace)
+        ));
+        if starts_new_file {
+            volume.release_files(&[], &[]).unwrap();
+        }
+        volume.write_round(&[next_entry(&mut model, 10)]).unwrap();
+        disk.lose_power(PowerLossMode::KeepRandom);
+        let (volume, recovered) = open(&disk);
+        assert_eq!(model.first_difference(&recovered, &volume.reader(), &|_| Seq::ZERO), None, "seed {seed}");
+        let scanned_file = volume.reader().scan(1).unwrap().unwrap();
+        assert!(scanned_file.next_round_number().is_some(), "seed {seed}: the file cannot be compacted");
+    }
+}
+
+#[test]
+fn survives_crash_during_retry_after_full_disk() {
+    for (seed, crash_step) in (0..48).flat_map(|seed| (1..=6).map(move |step| (seed, step))) {
+        let disk = formatted_disk(seed);
+        let (mut volume, _) = open(&disk);
+        let mut model = run_pair_on_full_disk(&disk, &mut volume, seed);
+        let acknowledged_count = model.shards.values().flatten().count();
+        disk.crash_at_operation(disk.op_count() + crash_step);
+        let _ = volume.write_round(&[next_entry(&mut model, 10)]);
+        for _ in 0..2 {
+            disk.lose_power(PowerLossMode::KeepRandom);
+            let (_, recovered) = open(&disk);
+            let frames = recovered.shards.values().flat_map(|shard| &shard.frames);
+            let frame_lens: Vec<u32> = frames.map(|(_, location)| location.len).collect();
+            assert_eq!(recovered.damage, Vec::new(), "seed {seed}, step {crash_step}");
+            assert!(frame_lens.len() >= acknowledged_count, "seed {seed}, step {crash_step}");
+            assert_ne!(frame_lens, [98, 1088], "a discarded frame follows the new one");
+        }
+    }
+}
+
 /// Counts syncs, and can block the next one.
 #[derive(Default)]
 struct SyncBlocker {
@@ -159,8 +233,8 @@ impl DiskObserver for SyncBlocker {
     }
 }
 
-#[test]
-fn writer_overlaps_large_rounds_and_acknowledges_in_order() {
+/// Has the writer overlap two submissions, and returns the offsets of their frames in the order of acknowledgement.
+fn write_overlapping_submissions(first_runs_out_of_space: bool) -> [u64; 2] {
     let (disk, blocker) = (formatted_disk(1), Arc::new(SyncBlocker::default()));
     let observed_disk = Arc::new(ObservedDisk::new(disk.clone(), blocker.clone()));
     let (volume, _) = Volume::open(observed_disk, CONFIG, &|_| Seq::ZERO).unwrap();
@@ -187,17 +261,35 @@ fn writer_overlaps_large_rounds_and_acknowledges_in_order() {
         }
     };
     let resume = blocker.block_next_sync();
-    submit(vec![next_entry(&mut model, 10)]);
+    let mut first_entries = vec![next_entry(&mut model, 360)];
+    if first_runs_out_of_space {
+        // The record starts a new sector, so the round zeroes and syncs its space. It is blocked before its write.
+        first_entries.push(Entry::Applied { shard: shard(0), through: Seq::ZERO });
+    }
+    submit(first_entries);
     wait_for_syncs(1);
     submit(vec![next_entry(&mut model, 200_000)]);
     wait_for_syncs(2);
     assert!(acks.try_recv().is_err(), "the first round is not synced");
+    if first_runs_out_of_space {
+        disk.fail_write_with_no_space(0);
+    }
     drop(resume);
     let byte_offsets = [(); 2].map(|()| acks.recv_timeout(WAIT_TIMEOUT).unwrap());
-    assert_eq!(byte_offsets, [FIRST_ROUND_BYTE + 64, FIRST_ROUND_BYTE + 4096 + 64]);
     handle.shutdown();
     thread.join().unwrap();
     disk.lose_power(PowerLossMode::KeepNone);
     let (volume, recovered) = open(&disk);
     assert_eq!(model.first_difference(&recovered, &volume.reader(), &|_| Seq::ZERO), None);
+    byte_offsets
+}
+
+#[test]
+fn writer_overlaps_large_rounds_and_acknowledges_in_order() {
+    assert_eq!(write_overlapping_submissions(false), [FIRST_ROUND_BYTE + 64, FIRST_ROUND_BYTE + 4096 + 64]);
+}
+
+#[test]
+fn writer_rewrites_both_rounds_as_one_after_full_disk() {
+    assert_eq!(write_overlapping_submissions(true), [FIRST_ROUND_BYTE + 64, FIRST_ROUND_BYTE + 512 + 32]);
 }

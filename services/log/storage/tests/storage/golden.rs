@@ -5,14 +5,15 @@
 use std::fmt::Write as _;
 use std::path::PathBuf;
 
-use crate::common::{VOLUME_SECRET, formatted_disk, header_fields, shard};
+use crate::common::{VOLUME_SECRET, VolumeModel, formatted_disk, header_fields, shard};
 use bytes::Bytes;
 use meridian_storage::index::RecentBatch;
 use meridian_storage::record::VolumeRecord;
 use meridian_storage::round::{CrcSeed, RoundBuilder, RoundHeader};
-use meridian_storage::volume::{FileHeader, ReleasedFiles};
+use meridian_storage::volume::{FileHeader, ReleasedFiles, file_name};
 use meridian_storage::{
-    ChainHash, DiskIdentity, DroppedRun, Entry, Frame, FrameHeader, FrameKind, Promise, Volume, VolumeConfig,
+    ChainHash, Disk, DiskIdentity, DroppedRun, Entry, Frame, FrameHeader, FrameKind, Promise, Volume,
+    VolumeConfig,
 };
 use meridian_types::{
     Boot, Hlc, LeaderEpoch, LogEpoch, Offset, Origin, Partition, ProducerEpoch, ProducerId, Seq, StreamId,
@@ -30,6 +31,22 @@ fn to_hex(bytes: &[u8]) -> String {
     }
     writeln!(out, "length: {}", bytes.len()).unwrap();
     out
+}
+
+/// Reads a dump in the format of [`to_hex`].
+fn read_golden(name: &str) -> Vec<u8> {
+    let text = std::fs::read_to_string(format!("golden/{name}.hex")).unwrap();
+    let mut bytes = Vec::new();
+    for (label, value) in text.lines().map(|line| line.split_once(": ").unwrap()) {
+        if label == "length" {
+            bytes.resize(value.parse().unwrap(), 0);
+        } else {
+            bytes.resize(usize::from_str_radix(label, 16).unwrap(), 0);
+            let parse_byte = |index: usize| u8::from_str_radix(&value[index..index + 2], 16).unwrap();
+            bytes.extend((0..value.len()).step_by(2).map(parse_byte));
+        }
+    }
+    bytes
 }
 
 fn assert_golden(name: &str, bytes: &[u8]) {
@@ -208,11 +225,47 @@ fn volume_layout_is_stable() {
     );
     volume.write_round(&[Entry::Frame(frame)]).unwrap();
     volume.write_idle_round().unwrap();
-    let file_names = meridian_storage::Disk::list(&*disk).unwrap();
+    let file_names = disk.list().unwrap();
     assert_eq!(file_names, ["volume-0000000000000001.rounds", "volume.boot", "volume.made", "volume.meta"]);
     assert_golden("volume", &disk.contents(&file_names[0]).unwrap());
     assert_golden("boot", &disk.contents("volume.boot").unwrap());
     assert_golden("meta", &disk.contents("volume.meta").unwrap());
     assert_eq!(volume.identity().secret, DiskIdentity::read(&*disk).unwrap().secret);
     assert!(!format!("{:?}", volume.identity()).contains("48"), "the secret {VOLUME_SECRET:?} is not shown");
+}
+
+/// Volume format 3: three rounds of one frame each, of which the second and third overlap their predecessors.
+#[test]
+fn volume_with_overlapping_rounds_is_stable_and_readable() {
+    let config =
+        VolumeConfig { file_bytes: 8 * 4096, max_round_bytes: 4096, spare_files: 0, reserve_bytes: 0 };
+    let disk = formatted_disk(1);
+    let (mut volume, _) = Volume::open(disk.clone(), config, &|_| Seq::ZERO).unwrap();
+    let (mut model, mut previous_write) = (VolumeModel::default(), None);
+    for _ in 0..3 {
+        let entries = [Entry::Frame(model.next_frame(shard(0), LogEpoch(1), b"x".to_vec()))];
+        model.apply(&entries, None);
+        assert_eq!(volume.can_overlap(89), previous_write.is_some());
+        let mut write = volume.begin_round(&entries).unwrap();
+        write.run();
+        if let Some(write) = previous_write.replace(write) {
+            volume.end_round(write).unwrap();
+            assert!(volume.take_synced_round().unwrap().is_some());
+        }
+    }
+    assert_golden("volume_overlapping", &disk.contents(&file_name(1)).unwrap());
+
+    let open_stored = |torn_round_offset: Option<u64>| {
+        let disk = formatted_disk(1);
+        disk.create(&file_name(1)).unwrap().write_at(&read_golden("volume_overlapping"), 0).unwrap();
+        if let Some(byte_offset) = torn_round_offset {
+            disk.zero_range(&file_name(1), byte_offset, 512);
+        }
+        Volume::open(disk, config, &|_| Seq::ZERO).unwrap()
+    };
+    let (volume, recovered) = open_stored(None);
+    assert_eq!(model.first_difference(&recovered, &volume.reader(), &|_| Seq::ZERO), None);
+    // The third round does not prove that the second was synced.
+    let (_, recovered) = open_stored(Some(3 * 4096));
+    assert_eq!((recovered.shards[&shard(0)].frames.len(), recovered.damage.len()), (1, 0));
 }

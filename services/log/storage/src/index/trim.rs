@@ -286,12 +286,18 @@ impl Index {
         location: FrameLocation,
     ) -> Result<SkipCounts, IndexError> {
         self.upgrade_format(COMPACTION_FORMAT_VERSION)?;
-        let mut cache = self.apply_locks[lock_stripe_index(shard)].lock();
         let expected_seq =
             self.applied_mark(shard)?.map_or(Seq::ZERO, |applied_mark| applied_mark.seq).next();
         if run.first_seq() != expected_seq {
             return Err(IndexError::OutOfOrder { shard, expected: expected_seq, got: run.first_seq() });
         }
+        // Files are compacted in any order, so a rebuild can apply deleted frames before this checkpoint. Trim them,
+        // or they would count as retained, and a size limit would delete newer events in their place.
+        for (stream, partition, dropped) in run.lanes() {
+            let lane = Lane { stream, partition, origin: shard.origin };
+            while self.trim(lane, dropped.start, run.end().hlc.time())?.has_more {}
+        }
+        let mut cache = self.apply_locks[lock_stripe_index(shard)].lock();
         let (mut batch, mut skip_counts) = (KvBatch::default(), SkipCounts::default());
         let row = LocationsRow { locations: vec![location], checkpoint_end: Some(run.last_seq()) };
         batch.put(LocationsRow::COLUMN_FAMILY, keys::frame_location(shard, run.first_seq()), row.encode());

@@ -17,7 +17,7 @@ fn lane() -> Lane {
 }
 
 fn frame_location_for(seq: Seq) -> FrameLocation {
-    FrameLocation { file_number: 1, byte_offset: 4096 * seq.0, len: 100 }
+    FrameLocation { file_number: 1, byte_offset: 4096 * seq.0, len: 88 + 10 }
 }
 
 /// Builds `count` frame headers that form a valid hash chain. Each header's HLC time equals its seq.
@@ -47,19 +47,23 @@ fn build_headers(count: u64) -> Vec<FrameHeader> {
     (1..=count).map(build_header).collect()
 }
 
+fn frame_effects(header: FrameHeader, time: u64) -> FrameEffects {
+    FrameEffects {
+        transaction: None,
+        header,
+        location: frame_location_for(header.seq),
+        producer: None,
+        max_timestamp: Timestamp(time),
+        state_rows: None,
+    }
+}
+
 /// Builds an index with frames 1 to 3, a checkpoint frame that replaces the deleted frames 4 to 6, and `extra_frames`
 /// more frames from a producer with a slow clock.
 fn index_with_gap(extra_frames: u64) -> Index {
     let index = Index::open(std::sync::Arc::new(MemoryKeyValue::new())).unwrap();
     let headers = build_headers(9);
-    let frame_effects = |seq: u64, time| FrameEffects {
-        transaction: None,
-        header: headers[seq as usize - 1],
-        location: frame_location_for(Seq(seq)),
-        producer: None,
-        max_timestamp: Timestamp(time),
-        state_rows: None,
-    };
+    let frame_effects = |seq: u64, time| frame_effects(headers[seq as usize - 1], time);
     index.apply(SHARD, &[frame_effects(1, 1), frame_effects(2, 2), frame_effects(3, 3)]).unwrap();
     // On the source replica, one checkpoint frame covers frames 1 to 6.
     let mut dropped_run = DroppedRun::new(&headers[0], Timestamp(1));
@@ -94,6 +98,22 @@ fn lane_can_start_inside_gap() {
             (Offset(60 + extra_frames * EVENTS_PER_FRAME), Offset(60 + extra_frames * EVENTS_PER_FRAME))
         );
     }
+}
+
+/// Frames 1 to 301 are deleted, but only the file with frame 301 has been compacted when the index is rebuilt.
+#[test]
+fn rebuild_does_not_count_frames_before_a_checkpoint_as_retained() {
+    let index = Index::open(std::sync::Arc::new(MemoryKeyValue::new())).unwrap();
+    let headers = build_headers(302);
+    for header in &headers[..300] {
+        index.apply(SHARD, &[frame_effects(*header, 1)]).unwrap();
+    }
+    let dropped_run = DroppedRun::new(&headers[300], Timestamp(1));
+    index.skip_dropped_run(SHARD, &dropped_run, frame_location_for(Seq(301))).unwrap();
+    index.apply(SHARD, &[frame_effects(headers[301], 1)]).unwrap();
+    let state = index.lane(lane()).unwrap().unwrap();
+    assert_eq!((state.start_offset, state.total_bytes - state.dropped_bytes), (Offset(3010), 10));
+    assert_eq!(index.dead_bytes_by_file()[&1].bytes, 300 * 98, "their file can be compacted");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Collects the statistics of a publish load as its acks arrive from any thread.
 
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -38,6 +39,7 @@ pub struct AckTracker {
     /// Limits the events in flight: each unacknowledged event holds one permit. `None` if the client applies its own
     /// limit.
     in_flight_permits: Option<Semaphore>,
+    has_failed: AtomicBool,
     inner: Mutex<AckTrackerState>,
 }
 
@@ -51,7 +53,8 @@ impl AckTracker {
     /// Creates a tracker that allows up to `max_in_flight` unacknowledged events.
     pub fn new(timings: BenchTimings, max_in_flight: Option<usize>) -> Self {
         let inner = Mutex::new(AckTrackerState { stats: PublishStats::new(), error: None });
-        Self { clock: OnceLock::new(), timings, in_flight_permits: max_in_flight.map(Semaphore::new), inner }
+        let in_flight_permits = max_in_flight.map(Semaphore::new);
+        Self { clock: OnceLock::new(), timings, in_flight_permits, has_failed: AtomicBool::new(false), inner }
     }
 
     /// Returns the clock that times this load. The clock starts on the first call, which comes after all clients have
@@ -67,15 +70,30 @@ impl AckTracker {
 
     /// Records an ack that arrived at `ack_time` for the event scheduled at `due`.
     pub fn record_ack_at(&self, due: Duration, ack_time: Duration) {
-        self.inner.lock().stats.record_ack(&self.timings, due, ack_time);
-        if let Some(window) = &self.in_flight_permits {
-            window.add_permits(1);
+        self.record_acks(&[(due, ack_time)]);
+    }
+
+    /// Like [`AckTracker::record_ack_at`], for pairs of `due` and `ack_time`.
+    pub fn record_acks(&self, acks: &[(Duration, Duration)]) {
+        let mut inner = self.inner.lock();
+        for (due, ack_time) in acks {
+            inner.stats.record_ack(&self.timings, *due, *ack_time);
         }
+        drop(inner);
+        if let Some(window) = &self.in_flight_permits {
+            window.add_permits(acks.len());
+        }
+    }
+
+    /// Whether the sender waits for acks before it sends more events.
+    pub fn limits_events_in_flight(&self) -> bool {
+        self.in_flight_permits.is_some()
     }
 
     /// Records a failed event, which fails the whole load.
     pub fn record_failure(&self, error: BenchError) {
         self.inner.lock().error.get_or_insert(error);
+        self.has_failed.store(true, Ordering::Relaxed);
         if let Some(window) = &self.in_flight_permits {
             window.close();
         }
@@ -91,7 +109,7 @@ impl AckTracker {
     }
 
     pub fn has_failed(&self) -> bool {
-        self.inner.lock().error.is_some()
+        self.has_failed.load(Ordering::Relaxed)
     }
 
     /// Returns the number of events acknowledged so far.

@@ -88,10 +88,7 @@ async fn send_all(
     tracker: &AckTracker,
 ) -> Result<SendStats, BenchError> {
     let events = EventGenerator::new(load.value_bytes);
-    let real_values = match load.values {
-        Values::Random => None,
-        Values::Flights => Some(flights::load()?),
-    };
+    let flights = if load.values == Values::Flights { flights::load()? } else { &[] };
     let send_schedule = load.target_rate.map(SendSchedule::new);
     let clock = tracker.clock();
     let load_end = timings.warm_up_period + timings.measured_period;
@@ -118,9 +115,10 @@ async fn send_all(
                 stats.send_delay.record(stats.last_sent_at.saturating_sub(due_time));
             }
         }
-        let value = match real_values {
-            Some(values) => values[index as usize % values.len()].clone(),
-            None => events.value(EventStamp { index, due_time }),
+        let value = match load.values {
+            Values::Random => events.value(EventStamp { index, due_time }),
+            Values::Unstamped => events.unstamped_value(index),
+            Values::Flights => flights[index as usize % flights.len()].clone(),
         };
         sender.send(events.key(index), value, due_time).await?;
     }

@@ -188,6 +188,10 @@ impl Args {
     }
 }
 
+/// The server's allocator, so that the load generator takes as little CPU time from the servers as possible.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> std::io::Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
     let exit_code = runtime.block_on(Box::pin(async_main(Args::parse()))).unwrap_or_else(|error| {

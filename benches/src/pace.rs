@@ -2,6 +2,7 @@
 //!
 //! Times are relative to the start of the load. Publisher and reader run in this process and share one monotonic clock.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use rand::{Rng as _, SeedableRng as _};
 const KEY_COUNT: u64 = 1000;
 /// Size of the pool of incompressible bytes from which values are sliced.
 const VALUE_POOL_BYTES: usize = 1 << 20;
+const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// Computes when each event is due to be sent, at a fixed rate.
 #[derive(Clone, Copy, Debug)]
@@ -81,23 +83,29 @@ impl EventStamp {
     }
 }
 
+/// Incompressible bytes from which values are sliced. Slices of static data need no reference count.
+static RANDOM_POOL: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let mut pool = vec![0; VALUE_POOL_BYTES + MAX_VALUE_BYTES];
+    StdRng::seed_from_u64(1).fill_bytes(&mut pool);
+    pool
+});
+static KEYS: LazyLock<Vec<String>> =
+    LazyLock::new(|| (0..KEY_COUNT).map(|key| format!("key-{key:03}")).collect());
+
 /// Generates the keys and values of events.
 #[derive(Clone, Debug)]
 pub struct EventGenerator {
-    random_pool: Bytes,
-    keys: Vec<Bytes>,
+    random_pool: &'static [u8],
+    keys: &'static [String],
     value_bytes: usize,
 }
 
 impl EventGenerator {
-    /// Creates a deterministic generator of values that are `value_bytes` long, or [`EventStamp::ENCODED_BYTES`] if that is
-    /// larger.
+    /// Creates a deterministic generator of values that are `value_bytes` long, but at least as long as a stamp and at
+    /// most 1 MiB.
     pub fn new(value_bytes: usize) -> Self {
-        let value_bytes = value_bytes.max(EventStamp::ENCODED_BYTES);
-        let mut random_pool = vec![0; VALUE_POOL_BYTES + value_bytes];
-        StdRng::seed_from_u64(1).fill_bytes(&mut random_pool);
-        let keys = (0..KEY_COUNT).map(|key| format!("key-{key:03}").into()).collect();
-        Self { random_pool: random_pool.into(), keys, value_bytes }
+        let value_bytes = value_bytes.clamp(EventStamp::ENCODED_BYTES, MAX_VALUE_BYTES);
+        Self { random_pool: &RANDOM_POOL, keys: &KEYS, value_bytes }
     }
 
     /// Returns a value that starts with `stamp`.
@@ -105,16 +113,20 @@ impl EventGenerator {
         let mut value = Vec::with_capacity(self.value_bytes);
         value.extend_from_slice(&stamp.index.to_le_bytes());
         value.extend_from_slice(&(stamp.due_time.as_nanos() as u64).to_le_bytes());
-        let filler_len = self.value_bytes - EventStamp::ENCODED_BYTES;
-        // A prime stride gives each event a different, unaligned slice of the pool.
-        let byte_offset = (stamp.index.wrapping_mul(7919) % VALUE_POOL_BYTES as u64) as usize;
-        value.extend_from_slice(&self.random_pool[byte_offset..byte_offset + filler_len]);
+        value.extend_from_slice(&self.unstamped_value(stamp.index)[EventStamp::ENCODED_BYTES..]);
         value.into()
+    }
+
+    /// Returns the value of event `index` without a stamp.
+    pub fn unstamped_value(&self, index: u64) -> Bytes {
+        // A prime stride gives each event a different, unaligned slice of the pool.
+        let byte_offset = (index.wrapping_mul(7919) % VALUE_POOL_BYTES as u64) as usize;
+        Bytes::from_static(&self.random_pool[byte_offset..byte_offset + self.value_bytes])
     }
 
     /// Returns the key of event `index`.
     pub fn key(&self, index: u64) -> Bytes {
-        self.keys[(index % KEY_COUNT) as usize].clone()
+        Bytes::from_static(self.keys[(index % KEY_COUNT) as usize].as_bytes())
     }
 }
 

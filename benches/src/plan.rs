@@ -202,6 +202,8 @@ pub enum DiskSpace {
 pub enum Values {
     /// Incompressible bytes after a stamp.
     Random,
+    /// Incompressible bytes without a stamp, which cost the load generator no copy. The load cannot have readers.
+    Unstamped,
     /// Real flights in JSON. They have no stamp, so the load cannot have readers.
     Flights,
 }

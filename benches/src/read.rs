@@ -1,6 +1,8 @@
 //! Reads the benchmark stream in the last region, recording each event's lag and checking that it arrives exactly once.
 
+use std::pin::pin;
 use std::sync::LazyLock;
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::runtime::{Handle, Runtime};
@@ -113,10 +115,16 @@ pub async fn read_all_events(
         {
             return Ok(stats);
         }
+        // Start a timeout only if no event is ready, because a timer per event would cost more than reading the event.
+        let mut next_event = pin!(reader.next());
+        if let Poll::Ready(value) = futures::poll!(&mut next_event) {
+            record_event(&value?, warm_up, clock, &mut received_events, &mut stats)?;
+            continue;
+        }
         tokio::select! {
             // If both branches are ready, read the next event before handling a change of `total`.
             biased;
-            result = timeout(DEFAULT_STEP_TIMEOUT, reader.next()) => match result {
+            result = timeout(DEFAULT_STEP_TIMEOUT, next_event) => match result {
                 Ok(value) => record_event(&value?, warm_up, clock, &mut received_events, &mut stats)?,
                 Err(_) => {
                     let message = format!("{} events of {expected_events:?} were read, then none", received_events.event_count);

@@ -29,8 +29,10 @@ const KAFKA_FSYNC: SystemUnderTest = Kafka(FlushPolicy::EachMessage, Tuning::Thr
 const KAFKA_LZ4: SystemUnderTest = Kafka(FlushPolicy::Default, Tuning::Compression);
 const KAFKA_LATENCY: SystemUnderTest = Kafka(FlushPolicy::Default, Tuning::Latency);
 
-const BATCHED: PublishLoad = PublishLoad::at_full_speed(BatchMode::Batched, None);
-const UNBATCHED: PublishLoad = PublishLoad::at_full_speed(BatchMode::Single, Some(MAX_IN_FLIGHT_EVENTS));
+const BATCHED: PublishLoad =
+    PublishLoad { values: Values::Unstamped, ..PublishLoad::at_full_speed(BatchMode::Batched, None) };
+const UNBATCHED: PublishLoad =
+    PublishLoad { batching: BatchMode::Single, max_in_flight: Some(MAX_IN_FLIGHT_EVENTS), ..BATCHED };
 /// The default limit of NATS clients. With 1 KiB events, it is close to what Meridian's client has in flight.
 const NATS_MAX_IN_FLIGHT: usize = 4_000;
 const GIB: u64 = 1 << 30;
@@ -178,7 +180,7 @@ fn kafka_comparisons() -> Vec<Benchmark> {
 
 /// The other benchmarks of `make bench`.
 fn other_standard_benchmarks() -> Vec<Benchmark> {
-    let megabyte_batches = PublishLoad::at_full_speed(BatchMode::SizedBatches(1_000_000), None);
+    let megabyte_batches = PublishLoad { batching: BatchMode::SizedBatches(1_000_000), ..BATCHED };
     let paced = Workload::Publish(PublishLoad { reader_count: 0, ..PublishLoad::paced(5_000) });
     vec![
         Benchmark {
@@ -313,7 +315,12 @@ fn wan_benchmarks() -> Vec<Benchmark> {
     let wan = |round_trip_ms, loss_ppm| Topology::Wan(WanLink { round_trip_ms, loss_ppm });
     let paced = |link| publishing(&[MERIDIAN, JETSTREAM], link, PublishLoad::paced(5_000));
     let full_speed = |name, link| {
-        named_case(name, MERIDIAN, link, Workload::Publish(PublishLoad { reader_count: 1, ..BATCHED }))
+        named_case(
+            name,
+            MERIDIAN,
+            link,
+            Workload::Publish(PublishLoad { reader_count: 1, values: Values::Random, ..BATCHED }),
+        )
     };
     vec![
         extra(

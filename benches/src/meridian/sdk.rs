@@ -14,11 +14,15 @@ use crate::DEFAULT_STEP_TIMEOUT;
 use crate::ack_tracker::AckTracker;
 use crate::error::BenchError;
 
+/// Number of events that are passed to the ack task together. Passing them one by one costs as much as publishing them.
+const EVENTS_PER_CHUNK: usize = 256;
+
 /// An SDK publisher and the task that receives its acks.
 pub struct SdkPublisher {
     publisher: Publisher,
     tracker: Arc<AckTracker>,
-    deliveries: mpsc::UnboundedSender<PendingEvent>,
+    chunk: Vec<PendingEvent>,
+    chunks: mpsc::UnboundedSender<Vec<PendingEvent>>,
     ack_task: JoinHandle<()>,
 }
 
@@ -41,36 +45,41 @@ impl SdkPublisher {
         let mut options = PublisherOptions::default();
         options.batch_bytes = batch_bytes.unwrap_or(options.batch_bytes);
         let publisher = region.client.publisher(stream, options).await?;
-        let (deliveries, receiver) = mpsc::unbounded_channel();
+        let (chunks, receiver) = mpsc::unbounded_channel();
         let ack_task = tokio::spawn(receive_acks(receiver, Arc::clone(&tracker)));
-        Ok(Self { publisher, tracker, deliveries, ack_task })
+        Ok(Self { publisher, tracker, chunk: Vec::new(), chunks, ack_task })
     }
 
     /// Enqueues one event.
     pub async fn send(&mut self, key: Bytes, value: Bytes, scheduled_at: Duration) -> Result<(), BenchError> {
         let delivery = self.publisher.send(Event::new(value).with_key(key)).await?;
-        // Ignore a send error: the channel closes only after a failure, which the ack tracker has already recorded.
-        let _ = self.deliveries.send(PendingEvent {
-            scheduled_at,
-            enqueued_at: self.tracker.clock().now(),
-            delivery,
-        });
+        self.chunk.push(PendingEvent { scheduled_at, enqueued_at: self.tracker.clock().now(), delivery });
+        if self.chunk.len() >= EVENTS_PER_CHUNK || self.tracker.limits_events_in_flight() {
+            self.pass_on_chunk();
+        }
         Ok(())
     }
 
+    fn pass_on_chunk(&mut self) {
+        let next_chunk = Vec::with_capacity(self.chunk.len());
+        // Ignore a send error: the channel closes only after a failure, which the ack tracker has already recorded.
+        let _ = self.chunks.send(std::mem::replace(&mut self.chunk, next_chunk));
+    }
+
     /// Waits until all events are acknowledged.
-    pub async fn finish(self) -> Result<(), BenchError> {
-        drop(self.deliveries);
+    pub async fn finish(mut self) -> Result<(), BenchError> {
+        self.pass_on_chunk();
+        drop(self.chunks);
         Ok(self.ack_task.await?)
     }
 }
 
 /// Awaits deliveries in send order. Each ack carries its own latency, so the time that a delivery waits in `receiver`
 /// does not distort the measurement.
-async fn receive_acks(mut receiver: mpsc::UnboundedReceiver<PendingEvent>, tracker: Arc<AckTracker>) {
-    let mut pending_events = Vec::new();
-    while receiver.recv_many(&mut pending_events, 1024).await > 0 {
-        for PendingEvent { scheduled_at, enqueued_at: receiver, mut delivery } in pending_events.drain(..) {
+async fn receive_acks(mut receiver: mpsc::UnboundedReceiver<Vec<PendingEvent>>, tracker: Arc<AckTracker>) {
+    let mut acks = Vec::new();
+    while let Some(chunk) = receiver.recv().await {
+        for PendingEvent { scheduled_at, enqueued_at, mut delivery } in chunk {
             // Start a timeout only if the acknowledgement is not ready yet, because a timer per event would cost more
             // than publishing the event.
             let result = match futures::poll!(&mut delivery) {
@@ -82,7 +91,7 @@ async fn receive_acks(mut receiver: mpsc::UnboundedReceiver<PendingEvent>, track
                     let message = "an event was sent twice: a connection broke, so this is no figure";
                     return tracker.record_failure(BenchError::other(message));
                 }
-                Ok(Ok(ack)) => tracker.record_ack_at(scheduled_at, receiver + ack.latency),
+                Ok(Ok(ack)) => acks.push((scheduled_at, enqueued_at + ack.latency)),
                 Ok(Err(error)) => return tracker.record_failure(error.into()),
                 Err(_) => {
                     return tracker
@@ -90,5 +99,7 @@ async fn receive_acks(mut receiver: mpsc::UnboundedReceiver<PendingEvent>, track
                 }
             }
         }
+        tracker.record_acks(&acks);
+        acks.clear();
     }
 }

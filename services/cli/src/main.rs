@@ -44,6 +44,10 @@ mod verify;
 use clap::{CommandFactory as _, Parser as _};
 use meridian_terminal::exit;
 
+/// A node frees most buffers on another thread than the one that allocated them, which is slow in the system allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() {
     completions::complete_if_requested(commands::Cli::command);
     let outcome = commands::Cli::parse().command.run();

@@ -280,8 +280,13 @@ async fn enqueue_local(
 ) {
     let sent_batch = batch.to_sent_batch(&pending.gateway);
     let CheckedBatch { publish_request, deadline, memory, .. } = batch;
-    let slot = tokio::time::timeout_at(deadline, leader.reserve());
-    match deadlines.run_during(slot).await {
+    let mut slot = pin!(leader.reserve());
+    // Create timers only if the shard's queue is full.
+    let slot = match futures::poll!(&mut slot) {
+        Poll::Ready(slot) => Ok(slot),
+        Poll::Pending => deadlines.run_during(tokio::time::timeout_at(deadline, slot)).await,
+    };
+    match slot {
         Ok(Ok(slot)) => {
             let pending_usage = meter_publish(&pending.gateway, &publish_request, true);
             let response = deadlines.insert(pending, deadline);
@@ -332,12 +337,14 @@ async fn check_request(
         .filter(has_partition)
     {
         Some(row) => row,
+        // The rare steps are boxed to keep this future small, because it is moved for every batch.
         None => {
-            let (_, mut row) = gateway.stream_with_id(request.stream.as_ref(), request.stream_id).await?;
+            let (stream_ref, stream_id) = (request.stream.as_ref(), request.stream_id);
+            let (_, mut row) = Box::pin(gateway.stream_with_id(stream_ref, stream_id)).await?;
             if !has_partition(&row) {
                 // Look up the stream again in an up-to-date catalog, because the client may have learnt of new
                 // partitions before this node did.
-                (_, row) = gateway.lookup_stream_synced(request.stream.as_ref(), request.stream_id).await?;
+                (_, row) = Box::pin(gateway.lookup_stream_synced(stream_ref, stream_id)).await?;
             }
             gateway.check_stores_stream(&row)?;
             *cached_stream = request.stream.map(|stream_ref| CachedStream {
@@ -357,7 +364,8 @@ async fn check_request(
         ..KeyPartitioning::new(request.partitions)
     });
     if partitioning.is_some() {
-        gateway.partition_increases().wait_until_propagated(&row, gateway.catalog(), gateway.region()).await;
+        let increases = gateway.partition_increases();
+        Box::pin(increases.wait_until_propagated(&row, gateway.catalog(), gateway.region())).await;
     }
     let min_regions = gateway.required_regions(request.durability.as_ref(), &row)?;
     let ack_policy = AckPolicy { min_regions, deadline: deadline_from_timeout(request.deadline_ms) };

@@ -18,6 +18,9 @@ pub(super) enum IoMode {
 const MAX_SMALL_WRITE_BYTES: usize = 64 * 1024;
 /// The fixed cost of an fsync, expressed as the number of bytes that take as long to write.
 const FSYNC_EQUIVALENT_BYTES: f64 = 64.0 * 1024.0;
+/// The factor by which the time of a large buffered write is weighted. Such a write spends its time on the CPU, which
+/// other work then lacks, and cannot run at the same time as another write.
+const LARGE_BUFFERED_WRITE_PENALTY: f64 = 1.5;
 /// Number of recent writes timed for each I/O mode. The modes alternate until both have this many samples.
 const SAMPLES_PER_MODE: usize = 8;
 /// Minimum number of writes between trials of the slower I/O mode. The slower that mode is, the longer the actual
@@ -30,10 +33,19 @@ const MODE_SWITCH_COST_RATIO: f64 = 0.9;
 const MIN_STABLE_WRITES: u32 = 512;
 
 /// Selects the faster I/O mode, separately for small and large writes.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct IoModeSelector {
     small_write_comparison: IoModeComparison,
     large_write_comparison: IoModeComparison,
+}
+
+impl Default for IoModeSelector {
+    fn default() -> Self {
+        Self {
+            small_write_comparison: IoModeComparison::new(1.0),
+            large_write_comparison: IoModeComparison::new(LARGE_BUFFERED_WRITE_PENALTY),
+        }
+    }
 }
 
 /// A report that a different I/O mode (direct or buffered) has become consistently faster.
@@ -51,24 +63,12 @@ struct IoModeComparison {
     preferred_mode: IoMode,
     direct_costs: CostSamples,
     buffered_write_costs: CostSamples,
+    buffered_write_penalty: f64,
     /// Number of writes since the non-preferred I/O mode was last tried.
     writes_since_probe: u32,
     /// Number of writes since the preferred I/O mode changed.
     writes_since_switch: u32,
     reported_mode: Option<IoMode>,
-}
-
-impl Default for IoModeComparison {
-    fn default() -> Self {
-        Self {
-            preferred_mode: IoMode::Direct,
-            direct_costs: CostSamples::default(),
-            buffered_write_costs: CostSamples::default(),
-            writes_since_probe: 0,
-            writes_since_switch: 0,
-            reported_mode: None,
-        }
-    }
 }
 
 /// The cost of the most recent writes in one I/O mode, in seconds per byte.
@@ -133,15 +133,32 @@ impl IoMode {
 }
 
 impl IoModeComparison {
+    fn new(buffered_write_penalty: f64) -> Self {
+        Self {
+            preferred_mode: IoMode::Direct,
+            direct_costs: CostSamples::default(),
+            buffered_write_costs: CostSamples::default(),
+            buffered_write_penalty,
+            writes_since_probe: 0,
+            writes_since_switch: 0,
+            reported_mode: None,
+        }
+    }
+
+    /// Returns the cost of the other mode divided by that of the preferred mode, once both have enough samples.
+    fn other_cost_ratio(&self) -> Option<f64> {
+        let cost = |mode| {
+            let samples = self.cost_samples(mode);
+            let penalty = if mode == IoMode::Buffered { self.buffered_write_penalty } else { 1.0 };
+            samples.has_enough_samples().then(|| samples.trimmed_mean() * penalty)
+        };
+        Some(cost(self.preferred_mode.other())? / cost(self.preferred_mode)?)
+    }
+
     fn choose_mode(&mut self) -> IoMode {
         self.writes_since_probe += 1;
-        let (preferred_cost, other_cost) =
-            (self.cost_samples(self.preferred_mode), self.cost_samples(self.preferred_mode.other()));
-        let probe_interval = if other_cost.has_enough_samples() && preferred_cost.has_enough_samples() {
-            PROBE_INTERVAL_WRITES * (other_cost.trimmed_mean() / preferred_cost.trimmed_mean()).max(1.0)
-        } else {
-            2.0
-        };
+        let probe_interval =
+            self.other_cost_ratio().map_or(2.0, |ratio| PROBE_INTERVAL_WRITES * ratio.max(1.0));
         if f64::from(self.writes_since_probe) < probe_interval {
             return self.preferred_mode;
         }
@@ -152,12 +169,8 @@ impl IoModeComparison {
     /// Switches the preferred I/O mode if the other mode is clearly cheaper. Returns `true` if the preferred mode has
     /// lasted for `MIN_STABLE_WRITES` writes and is not the mode that was last reported.
     fn update_preferred_mode(&mut self) -> bool {
-        let (preferred_cost, other_cost) =
-            (self.cost_samples(self.preferred_mode), self.cost_samples(self.preferred_mode.other()));
-        if !preferred_cost.has_enough_samples() || !other_cost.has_enough_samples() {
-            return false;
-        }
-        if other_cost.trimmed_mean() < preferred_cost.trimmed_mean() * MODE_SWITCH_COST_RATIO {
+        let Some(other_cost_ratio) = self.other_cost_ratio() else { return false };
+        if other_cost_ratio < MODE_SWITCH_COST_RATIO {
             self.preferred_mode = self.preferred_mode.other();
             (self.writes_since_probe, self.writes_since_switch) = (0, 0);
             return false;
@@ -236,7 +249,7 @@ mod tests {
     #[test]
     fn selects_faster_mode_for_each_disk() {
         for (direct_mb_per_sec, buffered_mb_per_sec) in
-            [(400.0, 1180.0), (1180.0, 400.0), (900.0, 1100.0), (3000.0, 100.0)]
+            [(400.0, 1180.0), (1180.0, 400.0), (1100.0, 900.0), (3000.0, 100.0)]
         {
             let disk = ModelDisk { direct_mb_per_sec, buffered_mb_per_sec };
             for bytes in [4096, MAX_SMALL_WRITE_BYTES, MAX_SMALL_WRITE_BYTES + 1, 4 << 20] {
@@ -253,6 +266,14 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn slightly_faster_buffered_mode_is_selected_only_for_small_writes() {
+        let disk = ModelDisk { direct_mb_per_sec: 800.0, buffered_mb_per_sec: 1100.0 };
+        let direct_writes = |bytes| disk.write(&mut IoModeSelector::default(), bytes, 1_000).1;
+        assert!(direct_writes(MAX_SMALL_WRITE_BYTES) < 50);
+        assert!(direct_writes(1 << 20) > 950);
     }
 
     #[test]

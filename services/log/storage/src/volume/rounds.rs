@@ -4,7 +4,7 @@
 //! the result. Two rounds can be in flight, and may end in either order, but [`Volume::take_synced_round`] reports them
 //! in order. The volume's state changes only then. All other writes require that no round is in flight.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ pub(super) struct RoundInFlight {
     shared_the_disk: bool,
     /// One item per entry; `None` for an entry that is not a frame.
     locations: Vec<Option<FrameLocation>>,
-    log_ends: HashMap<ShardId, ShardLogEnd>,
+    log_ends: BTreeMap<ShardId, ShardLogEnd>,
     promises: Vec<Promise>,
     doubts: Vec<(ShardId, Option<Seq>)>,
 }

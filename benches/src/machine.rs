@@ -1,7 +1,10 @@
 //! Collects the details of the machine and the commit that a run was measured on.
 
+use std::hash::{DefaultHasher, Hasher as _};
+use std::hint::black_box;
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +57,22 @@ impl MachineInfo {
             date: jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M UTC").to_string(),
         }
     }
+}
+
+/// Returns the bytes per second that one core hashes at the moment. On a shared host, this varies with the other tenants' load.
+pub fn measure_cpu_speed() -> f64 {
+    const SAMPLE_DURATION: Duration = Duration::from_millis(10);
+    let sample = |_| {
+        let (started, mut hasher, mut bytes) = (Instant::now(), DefaultHasher::new(), 0.0);
+        while started.elapsed() < SAMPLE_DURATION {
+            hasher.write(black_box(&[0; 4096]));
+            bytes += 4096.0;
+        }
+        black_box(hasher.finish());
+        bytes / started.elapsed().as_secs_f64()
+    };
+    // The best sample is the one that this machine's own processes disturbed least.
+    (0..3).map(sample).fold(0.0, f64::max)
 }
 
 fn text_or_unknown(text: &str) -> String {

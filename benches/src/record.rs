@@ -86,6 +86,8 @@ pub struct CaseOutcome {
     pub way: Option<String>,
     /// CPU and memory used.
     pub usage: ResourceUsage,
+    /// The lower of the CPU speeds before and after the trial. See [`crate::machine::measure_cpu_speed`].
+    pub cpu_speed: Option<f64>,
     /// Reason why the offered load differed from the intended one, if it did.
     pub invalid: Option<String>,
     /// A caveat to show in the report.

@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use crate::disk_baseline::{self, WARM_UP_BYTES};
 use crate::error::{BenchError, wrap_io_error};
-use crate::machine::MachineInfo;
+use crate::machine::{MachineInfo, measure_cpu_speed};
 use crate::measure::BenchRunner;
 use crate::plan::{BenchTimings, Benchmark, Case, SystemUnderTest};
 use crate::record::{CaseOutcome, CaseRecord, RecordFile, RunResults};
@@ -153,8 +153,10 @@ impl Run<'_> {
         if self.results.records.iter().filter(is_failure).count() >= MAX_FAILURES {
             return Ok(());
         }
-        let started = Instant::now();
+        let (started, cpu_speed_before) = (Instant::now(), measure_cpu_speed());
         let result = Box::pin(self.run_trial(row, case, turn)).await.map_err(|error| error.to_string());
+        let cpu_speed = Some(cpu_speed_before.min(measure_cpu_speed()));
+        let result = result.map(|outcome| CaseOutcome { cpu_speed, ..outcome });
         eprintln!("  {turn} {} ({} s): {}", case.name, started.elapsed().as_secs(), progress_line(&result));
         let when = jiff::Timestamp::now().strftime("%Y-%m-%d %H:%M:%S UTC").to_string();
         let record = CaseRecord {
@@ -284,6 +286,7 @@ fn progress_line(result: &Result<CaseOutcome, String>) -> String {
             .disk
             .map(|disk| format!("disk {} MiB/s in {:.0} writes/s", format_mib(disk.bytes), disk.operations)),
     );
+    parts.extend(outcome.cpu_speed.map(|speed| format!("CPU speed {:.1}", speed / 1e9)));
     parts.extend(outcome.way.as_ref().map(|io_mode| format!("large rounds {io_mode}")));
     parts.extend(outcome.invalid.as_ref().map(|reason| format!("INVALID: {reason}")));
     parts.join(", ")

@@ -19,6 +19,8 @@ use crate::text::format_number;
 
 /// A trial is flagged as disturbed if other processes, or the hypervisor, took more than this many cores.
 const NOISE_THRESHOLD_CORES: f64 = 0.25;
+/// A trial is flagged if the CPU's speed, relative to its median over the run, was outside this range.
+const STEADY_CPU_SPEED: std::ops::Range<f64> = 0.75..1.33;
 
 /// The report of one run.
 #[derive(Debug)]
@@ -147,6 +149,8 @@ impl<'a> Report<'a> {
 
     /// Lists the benchmark's failed, invalid and disturbed trials, and its notes.
     fn notes(&self, row: &Benchmark) -> String {
+        let outcomes = self.results.records.iter().filter_map(|record| record.result.as_ref().ok());
+        let median_cpu_speed = median(outcomes.filter_map(|outcome| outcome.cpu_speed).collect());
         let describe = |record: &CaseRecord| {
             let label = row.cases.iter().find(|case| case.name == record.case).map(Case::label)?;
             let remarks = match &record.result {
@@ -157,7 +161,10 @@ impl<'a> Report<'a> {
                         format!("the kernel, other processes and the hypervisor took {lost_cores:.1} cores")
                     });
                     let invalid = outcome.invalid.as_ref().map(|reason| format!("invalid: {reason}"));
-                    [invalid, outcome.note.clone(), noise]
+                    let cpu_speed = ratio(outcome.cpu_speed, median_cpu_speed)
+                        .filter(|speed| !STEADY_CPU_SPEED.contains(speed))
+                        .map(|speed| format!("the CPU ran at {speed:.1} times its median speed"));
+                    [invalid, outcome.note.clone(), noise, cpu_speed]
                         .into_iter()
                         .flatten()
                         .collect::<Vec<_>>()

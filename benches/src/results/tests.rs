@@ -94,6 +94,21 @@ fn shows_figures_of_invalid_trials_and_lists_failures() {
 }
 
 #[test]
+fn notes_trials_with_an_unusual_cpu_speed() {
+    let trial = |(turn, speed)| {
+        record(
+            "mirror-single",
+            "meridian",
+            turn,
+            Ok(CaseOutcome { cpu_speed: Some(speed), ..CaseOutcome::default() }),
+        )
+    };
+    let text = Report::new(&results_of([(1, 2.0), (2, 1.0), (3, 2.1)].map(trial).to_vec())).render(None);
+    assert_has_line(&text, "- Meridian, trial 2: the CPU ran at 0.5 times its median speed.");
+    assert_eq!(text.matches("the CPU ran").count(), 1);
+}
+
+#[test]
 fn publishing_replaces_only_generated_text() {
     let dir = tempfile::tempdir().unwrap();
     let (root, json_path) = (dir.path(), dir.path().join("report.json"));

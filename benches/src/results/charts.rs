@@ -103,6 +103,7 @@ fn latency_chart(row: &Benchmark, trials: RowTrials<'_>) -> Result<String, Bench
         let mut chart = ChartBuilder::on(&area)
             .caption(row.title, ("sans-serif", 19))
             .margin(MARGIN_PX)
+            .margin_right(2 * MARGIN_PX)
             .x_label_area_size(40)
             .y_label_area_size(60)
             .build_cartesian_2d(NinesAxis(0.0..4.0), (min_ms..max_ms * 1.2).log_scale())?;

@@ -85,10 +85,13 @@ impl FigureSet {
         dir: PathBuf,
     ) -> Result<Self, BenchError> {
         if !(scale > 0.0 && scale <= 1.0) {
-            return Err(BenchError::other(format!("{scale} is no part of the sizes: name one up to 1")));
+            return Err(BenchError::other(format!(
+                "invalid scale {scale}: expected a number above 0 and at most 1"
+            )));
         }
         if let Some(unknown_name) = only.iter().find(|name| !known_names.contains(&name.as_str())) {
-            let message = format!("there is no figure {unknown_name}; there are {}", known_names.join(", "));
+            let message =
+                format!("unknown benchmark {unknown_name}: expected one of {}", known_names.join(", "));
             return Err(BenchError::other(message));
         }
         let is_selected = |name: &&'static str| only.is_empty() || only.iter().any(|only| only == *name);
@@ -105,8 +108,10 @@ impl FigureSet {
             limit_probe_duration: scale.scaled_duration(2.0),
             repetitions: 1,
         };
-        let (cluster_dir, table) =
-            (dir.join("world"), Table::new(&["figure", "measured", "beside", "compared", "to be"]));
+        let (cluster_dir, table) = (
+            dir.join("cluster"),
+            Table::new(&["measurement", "result", "baseline", "checked value", "target"]),
+        );
         Ok(Self { selected_names, scale, binaries, timings, dir, cluster_dir, table })
     }
 
@@ -117,7 +122,7 @@ impl FigureSet {
     /// Logs the figures and appends them to the table.
     pub fn add(&mut self, figures: Vec<Figure>) {
         for figure in figures {
-            eprintln!("  {}: {} beside {}", figure.label, figure.measured_text, figure.baseline_text);
+            eprintln!("  {}: {} (baseline: {})", figure.label, figure.measured_text, figure.baseline_text);
             self.table.add_row(figure.into_cells());
         }
     }

@@ -42,6 +42,7 @@ mod wan;
 mod warm;
 mod warm_kafka;
 
+use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -78,7 +79,7 @@ struct Args {
     case: Vec<String>,
     /// Overrides the number of turns (repetitions of each case).
     #[arg(long, value_name = "N")]
-    turns: Option<usize>,
+    turns: Option<NonZeroUsize>,
     /// Overrides the time for which each load is measured.
     #[arg(long, value_name = "SECONDS", value_parser = parse_positive)]
     seconds: Option<f64>,
@@ -94,7 +95,7 @@ struct Args {
     #[arg(long, value_name = "FILE")]
     records: Option<PathBuf>,
     /// The path of the report. Records and charts are written next to it.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = parse_report_path)]
     out: Option<PathBuf>,
     /// An empty or new data directory on the disk to measure. Defaults to a new directory in ./data.
     #[arg(long, value_name = "DIR")]
@@ -142,12 +143,27 @@ fn parse_positive(text: &str) -> Result<f64, String> {
     number.ok_or_else(|| "expected a positive number of at most 1000000".to_owned())
 }
 
+/// Checks the report's path at the start, so that a run's results are not lost at its end.
+fn parse_report_path(text: &str) -> Result<PathBuf, String> {
+    let path = PathBuf::from(text);
+    let has_dir = path.parent().is_some_and(|dir| dir.as_os_str().is_empty() || dir.is_dir());
+    if path.is_dir() || !has_dir {
+        return Err("expected a file in an existing directory".to_owned());
+    }
+    if path.extension().is_some_and(|extension| extension == "json" || extension == "svg") {
+        return Err("the report is Markdown, and the raw results and charts are written next to it: use .md"
+            .to_owned());
+    }
+    Ok(path)
+}
+
 impl Args {
     fn selected_rows(&self) -> Result<Vec<Benchmark>, BenchError> {
         let mut benchmarks = rows::all_benchmarks();
         let row_names: Vec<_> = benchmarks.iter().map(|row| row.name).collect();
         if let Some(unknown_row) = self.only.iter().find(|name| !row_names.contains(&name.as_str())) {
-            let message = format!("there is no row {unknown_row}; there are {}", row_names.join(", "));
+            let message =
+                format!("unknown benchmark {unknown_row}: expected one of {}", row_names.join(", "));
             return Err(BenchError::other(message));
         }
         let is_selected = |row: &Benchmark| match self.only.is_empty() {
@@ -160,7 +176,7 @@ impl Args {
         }
         benchmarks.retain(|row| !row.cases.is_empty());
         if benchmarks.is_empty() {
-            return Err(BenchError::other("no case has such a name; --list shows them"));
+            return Err(BenchError::other("no case matches --case: use a name that --list shows"));
         }
         Ok(benchmarks)
     }
@@ -168,7 +184,7 @@ impl Args {
     fn timings(&self) -> BenchTimings {
         let timings = if self.quick { BenchTimings::QUICK } else { BenchTimings::SHORT };
         BenchTimings {
-            repetitions: self.turns.unwrap_or(timings.repetitions),
+            repetitions: self.turns.map_or(timings.repetitions, NonZeroUsize::get),
             measured_period: self.seconds.map_or(timings.measured_period, Duration::from_secs_f64),
             ..timings
         }
@@ -324,6 +340,14 @@ mod tests {
         assert_eq!(parse_args(&["--quick"]).output_path(), None);
         assert_eq!(parse_args(&["--only", "lag-5000"]).output_path(), None);
         assert_eq!(parse_args(&["--quick", "--out", "page"]).output_path(), Some("page".into()));
+    }
+
+    #[test]
+    fn refuses_options_that_would_lose_the_results() {
+        for args in [["--turns", "0"], ["--out", "."], ["--out", "no/such/dir.md"], ["--out", "report.json"]]
+        {
+            assert!(Args::try_parse_from([&["x"], args.as_slice()].concat()).is_err(), "{args:?}");
+        }
     }
 
     #[test]

@@ -267,8 +267,11 @@ fn progress_line(result: &Result<CaseOutcome, String>) -> String {
     }
     parts.push(format!("{} MiB/s", format_mib(outcome.bytes)));
     for (name, latencies) in [("ack", &outcome.ack), ("lag", &outcome.lag)] {
-        parts
-            .extend(latencies.as_ref().map(|latencies| format!("{name} ms {}", format_quantiles(latencies))));
+        parts.extend(
+            latencies
+                .as_ref()
+                .map(|latencies| format!("{name} p50 / p99 / max ms {}", format_quantiles(latencies))),
+        );
     }
     parts.extend(outcome.seconds.map(|seconds| format!("{seconds:.2} s")));
     if !outcome.usage.nodes.is_empty() {
@@ -286,7 +289,7 @@ fn progress_line(result: &Result<CaseOutcome, String>) -> String {
             .disk
             .map(|disk| format!("disk {} MiB/s in {:.0} writes/s", format_mib(disk.bytes), disk.operations)),
     );
-    parts.extend(outcome.cpu_speed.map(|speed| format!("CPU speed {:.1}", speed / 1e9)));
+    parts.extend(outcome.cpu_speed.map(|speed| format!("CPU hashes {:.1} GB/s", speed / 1e9)));
     parts.extend(outcome.way.as_ref().map(|io_mode| format!("large rounds {io_mode}")));
     parts.extend(outcome.invalid.as_ref().map(|reason| format!("INVALID: {reason}")));
     parts.join(", ")

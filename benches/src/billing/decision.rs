@@ -45,7 +45,7 @@ pub fn measure(scale: WorkloadScale) -> Vec<Figure> {
         let (lock_free_nanos, mutex_nanos) =
             (median(sample_pairs.iter().map(|pair| pair.0)), median(sample_pairs.iter().map(|pair| pair.1)));
         Figure {
-            label: format!("a decision on a rate, on {label}; beside one under a mutex"),
+            label: format!("a decision on a rate, on {label}; compared with one under a mutex"),
             measured_text: format!("{lock_free_nanos:.0} ns"),
             baseline_text: format!("{mutex_nanos:.0} ns"),
             checked_value: lock_free_nanos / mutex_nanos,

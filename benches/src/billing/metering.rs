@@ -60,7 +60,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     let median_of = |value: fn(&[TurnResult; 2]) -> f64| median(turn_result_pairs.iter().map(value));
     Ok(vec![
         Figure {
-            label: "events a second with metering, each in a batch of its own; beside a node without"
+            label: "events a second with metering, each in a batch of its own; compared with a node without"
                 .to_owned(),
             measured_text: format_count(median_of(|variant_results| variant_results[0].events_per_sec) as u64),
             baseline_text: format_count(median_of(|variant_results| variant_results[1].events_per_sec) as u64),

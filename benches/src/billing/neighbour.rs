@@ -67,7 +67,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     Ok(vec![Figure {
         label: format!(
             "p99 of an acknowledgement beside a tenant at ten times its quota, with {STALLED_READER_COUNT} readers that take nothing, which stored {} MiB a second, \
-             bursts included; beside that alone",
+             bursts included; compared with that alone",
             format_mib(stored_bytes_per_sec)
         ),
         measured_text: format!("{} ms", format_ms(median_over_pairs(|p99_pair| p99_pair[0]) as u64)),

@@ -59,7 +59,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
 
 fn compare_to_limit(label: &str, admitted_rate: f64, limit: u64) -> Figure {
     Figure {
-        label: format!("{label}; beside the limit, and how far from it"),
+        label: format!("{label}; compared with the limit, and how far from it"),
         measured_text: format_count(admitted_rate as u64),
         baseline_text: format_count(limit),
         checked_value: (admitted_rate / limit as f64 - 1.0).abs(),

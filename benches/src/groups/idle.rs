@@ -59,7 +59,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
         (ack_quantiles(&baseline_acks)?, ack_quantiles(&acks_with_idle_groups)?);
     Ok(vec![Figure {
         label: format!(
-            "p99 of an acknowledgement with {} groups and {} streams more; beside ten of each",
+            "p99 of an acknowledgement with {} groups and {} streams more; compared with ten of each",
             format_count(group_count),
             format_count(streams)
         ),

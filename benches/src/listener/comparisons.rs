@@ -60,7 +60,7 @@ impl Comparisons<'_> {
             if mode == BatchingMode::Single {
                 let p99_micros = median(&results[0], |latency| latency.p99_micros as f64);
                 figures.push(Figure {
-                    label: "the same, beside a write of 4 KiB and its sync".to_owned(),
+                    label: "the same, compared with a write of 4 KiB and its sync".to_owned(),
                     measured_text: format!("{} ms", format_ms(p99_micros as u64)),
                     baseline_text: format!("{} ms (p50 {})", format_ms(disk.p99), format_ms(disk.p50)),
                     checked_value: p99_micros / disk.p99.max(1) as f64,

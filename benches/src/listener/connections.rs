@@ -71,7 +71,7 @@ pub async fn measure(server: &TestServer<'_>, scale: WorkloadScale) -> Result<Fi
     server.verify_and_sync(&topic, warm_up_connections + connections).await?;
     Ok(Figure {
         label: format!(
-            "MiB more with {} connections that have produced, beside none",
+            "MiB more with {} connections that have produced, compared with none",
             format_count(connections)
         ),
         measured_text: format!("{} MiB", format_mib(rss_bytes_after)),

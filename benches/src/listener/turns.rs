@@ -113,8 +113,8 @@ pub fn latency_comparison_figure(label: &str, results: &[Vec<AckLatency>; 2]) ->
 
 fn comparison_label<T>(label: &str, [turns, _]: &[Vec<T>; 2]) -> String {
     match turns.len() {
-        completed if completed == REPETITIONS as usize => format!("{label}, beside Kafka"),
-        completed => format!("{label}, beside Kafka; {completed} of {REPETITIONS} turns"),
+        completed if completed == REPETITIONS as usize => format!("{label}, compared with Kafka"),
+        completed => format!("{label}, compared with Kafka; {completed} of {REPETITIONS} turns"),
     }
 }
 
@@ -151,7 +151,7 @@ mod tests {
         );
         assert_eq!(
             [figure.label, figure.measured_text],
-            ["produced, beside Kafka", "3,000 (2.0 µs of CPU each)"]
+            ["produced, compared with Kafka", "3,000 (2.0 µs of CPU each)"]
         );
         assert_eq!((figure.checked_value, figure.target_bound), (1.5, Some(TargetBound::AtLeast(1.0))));
     }
@@ -167,7 +167,7 @@ mod tests {
             vec![build_ack_latency(1000, None), build_ack_latency(3000, Some("sender late"))];
         let figure =
             latency_comparison_figure("p99", &[meridian_result, vec![build_ack_latency(4000, None); 2]]);
-        assert_eq!(figure.label, "p99, beside Kafka; 2 of 3 turns");
+        assert_eq!(figure.label, "p99, compared with Kafka; 2 of 3 turns");
         assert_eq!(
             [figure.measured_text, figure.baseline_text],
             ["2.00 ms (p50 0.50; in one turn sender late)", "4.00 ms (p50 0.50)"]

@@ -144,7 +144,7 @@ fn absolute_rate_figure(meridian_rate: f64) -> Figure {
 
 fn comparison_figure(meridian_rate: f64, competitor: &Competitor, competitor_rate: f64) -> Figure {
     Figure {
-        label: format!("the same, beside {}", competitor.label),
+        label: format!("the same, compared with {}", competitor.label),
         measured_text: format_count(meridian_rate.round() as u64),
         baseline_text: format_count(competitor_rate.round() as u64),
         checked_value: meridian_rate / competitor_rate,

@@ -39,7 +39,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     let idle_cores_with_retention = measure_idle_cpu_usage(&cluster, scale).await?;
     cluster.shutdown().await?;
     Ok(vec![Figure {
-        label: format!("cores in the background, {streams} streams with retention; beside none"),
+        label: format!("cores in the background, {streams} streams with retention; compared with none"),
         measured_text: format!("{:.2} %", idle_cores_with_retention * 100.0),
         baseline_text: format!("{:.2} %", baseline_cores * 100.0),
         checked_value: idle_cores_with_retention,

@@ -100,7 +100,7 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
             (median_rate_of(figure.evaluated_case), median_rate_of(baseline_case));
         figures.push(Figure {
             label: format!(
-                "{BENCHMARK_NAME}, events a second, {files_reused} of {started_file_count} files used again; beside {baseline_case}"
+                "{BENCHMARK_NAME}, events a second, {files_reused} of {started_file_count} files used again; compared with {baseline_case}"
             ),
             measured_text: format_count(meridian_rate.round() as u64),
             baseline_text: format_count(baseline.round() as u64),
@@ -111,7 +111,8 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
     let stored_bytes_per_sec = 2.0 * median_rate_of(MERIDIAN_SYSTEM.name()) * VALUE_BYTES as f64;
     let disk = median(disk_rates).unwrap_or_default();
     figures.push(Figure {
-        label: "what both regions stored of that a second, beside what the disk writes and syncs".to_owned(),
+        label: "what both regions stored of that a second, compared with what the disk writes and syncs"
+            .to_owned(),
         measured_text: format!("{} MiB", format_mib(stored_bytes_per_sec)),
         baseline_text: format!("{} MiB", format_mib(disk)),
         checked_value: stored_bytes_per_sec / disk,

@@ -77,17 +77,17 @@ pub async fn measure(bench: &BenchRunner<'_>, scale: WorkloadScale) -> Result<Ve
         target_bound: Some(bound),
     };
     let rate_label = format!(
-        "published a second, beside what the disk writes and syncs; {reused_file_count} files reused"
+        "published a second, compared with what the disk writes and syncs; {reused_file_count} files reused"
     );
     Ok(vec![
         build_figure(
-            "volume, beside its live bytes",
+            "volume, compared with its live bytes",
             disk_bytes as f64,
             live_bytes as f64,
             TargetBound::AtMost(1.3),
         ),
         build_figure(
-            "written, beside what was published",
+            "written, compared with what was published",
             written_bytes,
             published_bytes,
             TargetBound::AtMost(2.0),

@@ -30,7 +30,7 @@ use crate::usage::resident_bytes;
 const MIB: f64 = 1_048_576.0;
 const RETENTION_BYTES: u64 = 256 << 20;
 /// The run is aborted if the nodes together use more disk space.
-const MAX_DISK_BYTES: u64 = 3_000_000_000;
+const MAX_DISK_BYTES: u64 = 4_000_000_000;
 const METERING_WINDOW: Duration = Duration::from_secs(60);
 /// How long each member of a group stays before it leaves and rejoins.
 const MEMBERSHIPS: [Duration; 2] = [Duration::from_secs(47), Duration::from_secs(73)];

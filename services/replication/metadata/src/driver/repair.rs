@@ -76,6 +76,7 @@ impl PlacementDriver {
             RepairAction::CancelMove => {
                 plan.propose(tracker, Some(row), now, PlacementChange::CancelMove { shard });
             }
+            RepairAction::RemoveReplica(node) if self.has_unreplicated_frames(ctx, node, report) => {}
             RepairAction::RemoveReplica(node) => {
                 let members = row.members.iter().filter(|member| **member != node).copied().collect();
                 self.propose_members(ctx, members, tracker, plan);
@@ -236,25 +237,28 @@ impl PlacementDriver {
         candidates.find(lacks_replica)
     }
 
+    /// Whether a restore found frames of an ended shard on `node` that a majority still lacks. Such a node stays in the
+    /// replica set, because it may have the only copy. The exception is a node that is draining and has long been dead.
+    fn has_unreplicated_frames(&self, ctx: ShardContext<'_>, node: NodeId, report: LeaderReport) -> bool {
+        let stored_seq = self.config.past_shard_holders.get(&ctx.shard).and_then(|stored| stored.get(&node));
+        let is_dead = self.liveness.is_dead_for(node, self.config.dead_member_grace, ctx.now);
+        stored_seq.is_some_and(|stored| *stored > report.durable_seq)
+            && (!is_dead || ctx.placement.is_active(node))
+    }
+
     /// Returns the nodes that may be removed from the oversized replica set of a past incarnation's shard, best choice
-    /// first.
-    ///
-    /// Members of `current_shard` are kept. A node that holds frames which a majority lacks is also kept, because it
-    /// may have the only copy of committed data. The exception is such a node that is draining and has long been dead.
+    /// first. Members of `current_shard` and nodes with unreplicated frames are kept.
     fn removable_past_members(
         &self,
         ctx: ShardContext<'_>,
         current_shard: &ShardRow,
         report: LeaderReport,
     ) -> Vec<NodeId> {
-        let ShardContext { placement, shard, row, now } = ctx;
-        let stored_seq_of = |node: &NodeId| {
-            self.config.past_shard_holders.get(&shard).and_then(|stored| stored.get(node)).copied()
-        };
+        let ShardContext { placement, row, now, .. } = ctx;
         let is_removable = |node: &&NodeId| {
             let is_dead = self.liveness.is_dead_for(**node, self.config.dead_member_grace, now);
-            let is_replicated = report.committed_in_epoch
-                && stored_seq_of(node).is_none_or(|stored| stored <= report.durable_seq);
+            let is_replicated =
+                report.committed_in_epoch && !self.has_unreplicated_frames(ctx, **node, report);
             let is_dead_and_inactive = is_dead && !placement.is_active(**node);
             !current_shard.members.contains(node)
                 && (is_dead_and_inactive

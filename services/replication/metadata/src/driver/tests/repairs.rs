@@ -289,6 +289,23 @@ fn keeps_replica_with_longest_log_until_majority_catches_up() {
 }
 
 #[test]
+fn keeps_only_holder_of_another_regions_ended_shard() {
+    for (durable, members) in [(9, [1, 2, 3].as_slice()), (10, &[2, 3])] {
+        let mut harness = Harness::with_leader(3, &[1, 2, 3], 2);
+        let home_origin = Some(Origin::first(meridian_types::RegionId(9)));
+        let past_shard_holders = [(shard(0), [(NodeId(1), Seq(10))].into())].into();
+        let config = Config { home_origin, past_shard_holders, ..Config::default() };
+        harness.driver = PlacementDriver::new(config, Timestamp(0));
+        harness.reported_durable_seq = durable;
+        harness.heartbeat_all();
+        harness.run_until_stable(&[2, 3]);
+        harness.apply(PlacementChange::SetReplication { replicas: 2 });
+        harness.run_until_stable(&[2, 3]);
+        assert_eq!(harness.shard_row().members, node_ids(members), "durable up to {durable}");
+    }
+}
+
+#[test]
 fn removes_dead_replica_with_longest_log_only_if_drained() {
     let mut harness = past_shard_harness(4, &[2, 3, 4]);
     harness.reported_durable_seq = 9;

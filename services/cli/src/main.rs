@@ -45,6 +45,7 @@ use clap::{CommandFactory as _, Parser as _};
 use meridian_terminal::exit;
 
 /// A node frees most buffers on another thread than the one that allocated them, which is slow in the system allocator.
+/// mimalloc also replaces `malloc`, because glibc keeps the memory that RocksDB frees in a separate arena for each thread.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

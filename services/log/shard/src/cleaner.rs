@@ -21,8 +21,8 @@ use crate::{ReadError, Reader, RetentionLookup};
 /// A volume file is compacted once its dead (no longer needed) frame bytes reach its total frame bytes divided by this
 /// value.
 const DEAD_FRACTION_DIVISOR: u64 = 5;
-/// Number of cleaner passes to wait before compacting a file whose first frames have just expired, unless disk space is
-/// low. The remaining frames usually expire during the wait, and then need not be rewritten.
+/// Number of cleaner passes to wait after a file first has enough dead data for compaction, unless disk space is low.
+/// The remaining frames usually expire during the wait, and then need not be rewritten.
 const COMPACTION_DELAY_PASSES: u32 = 3;
 /// Maximum bytes that compaction rewrites in one write. It is small because a publish may have to wait for that write.
 const COMPACTION_STEP_BYTES: usize = 128 * 1024;
@@ -86,6 +86,8 @@ pub(crate) struct Cleaner {
     pub compacted_files: BTreeMap<u64, u64>,
     /// Files to compact in this pass.
     files_to_compact: Vec<u64>,
+    /// For each file with enough dead data for compaction, the number of earlier passes in which it had that much.
+    passes_waited_by_file: HashMap<u64, u32>,
     /// Files that could not be compacted, each with its next retry time and current backoff.
     compaction_retries_by_file: HashMap<u64, (Instant, Duration)>,
     retention_clock: RetentionClock,
@@ -121,6 +123,7 @@ impl Cleaner {
             disk_pressure,
             compacted_files,
             files_to_compact,
+            passes_waited_by_file: HashMap::new(),
             compaction_retries_by_file,
             retention_clock,
             throttle,
@@ -260,19 +263,27 @@ impl Cleaner {
         Ok(live_bytes)
     }
 
-    /// Selects the files to compact, sorted by dead bytes in descending order. A file qualifies if it has enough dead
-    /// data, or dead data older than `max_dead_data_age`. If disk space is low, files with less dead data are added
-    /// until `shortfall_bytes` is covered.
-    fn select_files_to_compact(&self, now: Timestamp, active_file: u64, shortfall_bytes: u64) -> Vec<u64> {
+    /// Selects the files to compact, those with the least live data first. A file qualifies if it has enough dead data,
+    /// or dead data older than `max_dead_data_age`. If disk space is low, files with less dead data are added until
+    /// `shortfall_bytes` is covered.
+    fn select_files_to_compact(
+        &mut self,
+        now: Timestamp,
+        active_file: u64,
+        shortfall_bytes: u64,
+    ) -> Vec<u64> {
         let blocking_files = self.writer.files_blocking_release();
         let is_awaiting_retry = |file| {
             self.compaction_retries_by_file.get(&file).is_some_and(|(retry_at, _)| Instant::now() < *retry_at)
         };
         let mut dead_bytes_by_file = self.reader.index().dead_bytes_by_file();
-        if let Some(blocking_files) = blocking_files.clone() {
-            let files = self.reader.volume().file_numbers_and_lengths().into_iter().map(|(file, _)| file);
-            for file in files.filter(|file| blocking_files.contains(file)) {
+        for (file, length) in self.reader.volume().file_numbers_and_lengths() {
+            if blocking_files.as_ref().is_some_and(|files| files.contains(&file)) {
                 dead_bytes_by_file.entry(file).or_insert(DeadBytes { bytes: 0, first_dead_bytes_at: now });
+            }
+            // A release seals the current file early, but that file still takes its full size on disk.
+            if let Some(dead) = dead_bytes_by_file.get_mut(&file).filter(|_| file != active_file) {
+                dead.bytes += self.disk_pressure.unwritten_frame_bytes(length);
             }
         }
         let mut candidates: Vec<(u64, DeadBytes)> = dead_bytes_by_file.into_iter().collect();
@@ -282,12 +293,12 @@ impl Cleaner {
         });
         candidates.sort_by_key(|(_, dead)| std::cmp::Reverse(dead.bytes));
         let (is_urgent, mut shortfall_bytes) = (shortfall_bytes > 0, shortfall_bytes);
-        let recent_cutoff_ms = now
-            .0
-            .saturating_sub(duration_to_millis(self.config.lane_scan_interval * COMPACTION_DELAY_PASSES));
-        let is_still_expiring = |dead: &DeadBytes| {
+        let mut passes_waited_by_file = HashMap::new();
+        let mut is_still_expiring = |file: u64, dead: &DeadBytes| {
+            let passes = self.passes_waited_by_file.get(&file).map_or(0, |passes| passes.saturating_add(1));
+            passes_waited_by_file.insert(file, passes);
             !is_urgent
-                && dead.first_dead_bytes_at.0 > recent_cutoff_ms
+                && passes < COMPACTION_DELAY_PASSES
                 && !self.disk_pressure.reaches_file_fraction(dead.bytes, 1)
         };
         candidates.retain(|(file, dead)| {
@@ -301,12 +312,13 @@ impl Cleaner {
                 shortfall_bytes = shortfall_bytes.saturating_sub(reclaimable_bytes);
                 frees_space
                     || (self.disk_pressure.reaches_file_fraction(dead.bytes, DEAD_FRACTION_DIVISOR)
-                        && !is_still_expiring(dead))
+                        && !is_still_expiring(*file, dead))
             };
             has_enough_dead_data
                 || self.is_overdue(dead)
                 || blocking_files.as_ref().is_some_and(|files| files.contains(file))
         });
+        self.passes_waited_by_file = passes_waited_by_file;
         candidates.into_iter().map(|(file, _)| file).collect()
     }
 

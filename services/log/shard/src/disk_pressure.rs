@@ -119,6 +119,12 @@ impl DiskPressure {
         bytes >= self.frame_bytes_per_file / divisor
     }
 
+    /// Returns the frame bytes that would fit in the unwritten part of a volume file with `length` written bytes.
+    pub fn unwritten_frame_bytes(&self, length: u64) -> u64 {
+        let file_bytes = self.writer.file_bytes();
+        scale_down(file_bytes.saturating_sub(length), self.frame_bytes_per_file, file_bytes)
+    }
+
     /// Returns the space freed by compacting a file with `dead_bytes` of dead data, or 0 if that is not worthwhile.
     pub fn reclaimable_bytes(&self, dead_bytes: u64) -> u64 {
         let live_bytes = self.frame_bytes_per_file.saturating_sub(dead_bytes);

@@ -1,6 +1,7 @@
 //! Tests that the disk space of expired events is freed, and that mirrors continue past the deleted events. Both must
 //! still hold after a restart, even if the index is lost.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -35,10 +36,20 @@ async fn clean_until(
     retention: RetentionLookup,
     is_done: impl Fn(&NodeProcess) -> bool,
 ) {
+    clean_with_config_until(process, FAST_CLEANER, retention, is_done).await;
+}
+
+async fn clean_with_config_until(
+    process: &NodeProcess,
+    config: CleanerConfig,
+    retention: RetentionLookup,
+    is_done: impl Fn(&NodeProcess) -> bool,
+) {
     let host = process.host.clone();
-    let cleaner_task = tokio::spawn(async move {
-        host.run_cleaner(FAST_CLEANER, retention, DiskFullPolicy::Reject, |_| {}).await
-    });
+    let cleaner_task =
+        tokio::spawn(
+            async move { host.run_cleaner(config, retention, DiskFullPolicy::Reject, |_| {}).await },
+        );
     for _ in 0..2_000 {
         if is_done(process) {
             cleaner_task.abort();
@@ -270,6 +281,37 @@ fn shorter_retention_applies_immediately_despite_future_timestamps() {
         clean_until(&process, shrinking_retention, |process| retained_lane_contents(process).0 == Offset(2))
             .await;
         assert!(lookup_count.load(Ordering::Relaxed) > 5);
+        process
+    });
+    drop(runtime);
+    node.shut_down(process);
+}
+
+#[test]
+fn files_sealed_early_by_releases_do_not_accumulate() {
+    let mut node = SimNode::new(4);
+    let runtime = runtime();
+    let process = runtime.block_on(async {
+        let process = node.start().expect("the disk should work");
+        assert!(process.wait_ready().await);
+        let shard =
+            process.host.local_shard(STREAM, partition_in_shard(0)).expect("the local shard should be open");
+        let config = CleanerConfig { max_dead_data_age: Duration::from_secs(24 * 3600), ..FAST_CLEANER };
+        let mut sequences = (0..).step_by(2);
+        for _ in 0..8 {
+            // Fill two files and start a third, which the release of the first two then seals.
+            let mut files = BTreeSet::new();
+            while files.len() < 3 {
+                let publish = build_publish(partition_in_shard(0), sequences.next().unwrap(), 2, 1_000);
+                shard.publish(publish).await.expect("an ack");
+                let location = process.index.location(local_shard(0), shard.progress().applied);
+                files.extend(location.expect("an index").map(|location| location.file_number));
+            }
+            let is_reclaimed = |process: &NodeProcess| {
+                retained_lane_contents(process).2.is_empty() && process.index.dead_bytes_by_file().len() <= 2
+            };
+            clean_with_config_until(&process, config, size_limit_retention(0), is_reclaimed).await;
+        }
         process
     });
     drop(runtime);

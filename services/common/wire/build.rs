@@ -8,7 +8,7 @@ use prost::Message as _;
 mod codegen;
 
 /// The files with the services of the client listener, in the order of docs/reference/permissions.md.
-const CLIENT_PROTOS: [&str; 10] = [
+const CLIENT_PROTOS: [&str; 11] = [
     "events.proto",
     "streams.proto",
     "groups.proto",
@@ -19,6 +19,7 @@ const CLIENT_PROTOS: [&str; 10] = [
     "links.proto",
     "access.proto",
     "billing.proto",
+    "schemas.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

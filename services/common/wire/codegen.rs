@@ -158,8 +158,8 @@ fn generate_summary_code(
         |path: &str| resolve_path(request, path).map(|mut fields| fields.remove(0).0);
     let resource_variant_code = match access_rule.string_field("scope").as_str() {
         "cluster" => "Cluster".to_owned(),
-        "tenant" if !audit_rule.string_field("target").starts_with("{tenant}") => {
-            return Err("with the scope \"tenant\", the target must start with {tenant}".to_owned());
+        scope @ ("tenant" | "subject") if !audit_rule.string_field("target").starts_with("{tenant}") => {
+            return Err(format!("with the scope {scope:?}, the target must start with {{tenant}}"));
         }
         "tenant" => format!("Tenant({}.clone())", resolve_field_expression("tenant")?),
         "stream" => format!("Stream({}.clone())", resolve_field_expression("stream")?),
@@ -168,6 +168,13 @@ fn generate_summary_code(
                 "Group({}.clone(), {}.clone())",
                 resolve_field_expression("stream")?,
                 resolve_field_expression("group")?
+            )
+        }
+        "subject" => {
+            format!(
+                "Subject({}.clone(), {}.clone())",
+                resolve_field_expression("tenant")?,
+                resolve_field_expression("subject")?
             )
         }
         "grant" => format!("Grant({}.clone())", resolve_field_expression("grant.resource")?),

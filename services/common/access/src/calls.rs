@@ -14,6 +14,9 @@ pub enum Scope {
     Stream,
     /// The permission is checked on the consumer group that the request names, whether or not the group exists.
     Group,
+    /// The stream that the request's schema subject is named after (`NAME`, `NAME-key` or `NAME-value`), whether or not
+    /// it exists. The tenant, for any other subject.
+    Subject,
     /// The permission is checked on the resource to which the grant in the request applies.
     Grant,
     /// The permission is checked for each item in the response. Items that the caller may not see are omitted.

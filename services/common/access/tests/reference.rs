@@ -47,6 +47,7 @@ fn render_calls_table() -> String {
                     Scope::Tenant => "the tenant",
                     Scope::Stream => "the stream",
                     Scope::Group => "the group",
+                    Scope::Subject => "the stream that the subject is named after, or else the tenant",
                     Scope::Grant => "the grant's resource",
                     Scope::Rows => "each listed item; items without the permission are omitted",
                     Scope::Owned => "the cluster; not required for owners accessing their own organisation",

@@ -29,6 +29,8 @@ pub enum RequestResource {
     Stream(Option<v1::StreamRef>),
     /// A consumer group of a stream.
     Group(Option<v1::StreamRef>, String),
+    /// A tenant, as in `Tenant`, and a subject of its schema registry.
+    Subject(String, String),
     /// The resource of a grant.
     Grant(String),
     /// An organisation, identified by name. The organisation's owners may make the call. Any other caller needs the

@@ -1,0 +1,1 @@
+//! Checks published batches against a stream's contract.

@@ -1,0 +1,50 @@
+//! The reasons for which a schema, a new version or a payload is rejected.
+
+/// Why a schema cannot be parsed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SchemaError(pub String);
+
+/// One reason why a reader's schema cannot read the events of a writer's schema.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{path}: {reason}")]
+pub struct Incompatibility {
+    /// The affected field, such as `Order.items[].price`.
+    pub path: String,
+    /// A stable name of the rule, in UPPER_SNAKE_CASE.
+    pub rule: &'static str,
+    /// What differs, in terms of "the reader" and "the writer", and how to fix it.
+    pub reason: String,
+}
+
+/// Why a payload is not valid for a schema.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("at {path}: {reason}")]
+pub struct Violation {
+    /// The location in the payload, such as `$.items[2].price`. `$` is the whole payload.
+    pub path: String,
+    /// What was expected. Never quotes the payload's values, because principals that may not consume can see it.
+    pub reason: String,
+}
+
+impl Violation {
+    /// Returns a violation of the whole payload, or of a value whose location is added by [`Violation::in_field`] and
+    /// [`Violation::in_item`].
+    pub fn new(reason: impl Into<String>) -> Self {
+        Self { path: "$".to_owned(), reason: reason.into() }
+    }
+
+    /// Moves the violation into the field `name` of an enclosing value.
+    #[must_use]
+    pub fn in_field(mut self, name: &str) -> Self {
+        self.path.insert_str(1, &format!(".{name}"));
+        self
+    }
+
+    /// Moves the violation into the item `index` of an enclosing list.
+    #[must_use]
+    pub fn in_item(mut self, index: usize) -> Self {
+        self.path.insert_str(1, &format!("[{index}]"));
+        self
+    }
+}

@@ -1,0 +1,16 @@
+//! Parses Avro, Protobuf and JSON Schema, checks versions for compatibility, and validates and converts payloads.
+//!
+//! [`Schema`] is the entry point. The crate does no I/O: a schema's references are resolved only from the
+//! [`Dependency`] list that the caller passes.
+
+mod avro;
+mod error;
+pub mod framing;
+mod json;
+mod protobuf;
+mod schema;
+mod source;
+
+pub use error::{Incompatibility, SchemaError, Violation};
+pub use schema::Schema;
+pub use source::{Dependency, Format, JsonPolicy, MAX_DEPTH, MAX_SCHEMA_BYTES};

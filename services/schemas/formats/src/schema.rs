@@ -1,0 +1,178 @@
+//! One interface to the three schema languages.
+
+use crate::avro::AvroSchema;
+use crate::error::{Incompatibility, SchemaError, Violation};
+use crate::framing::Payload;
+use crate::json::JsonSchema;
+use crate::protobuf::ProtobufSchema;
+use crate::source::{Dependency, Format, JsonPolicy, MAX_SCHEMA_BYTES};
+
+/// A parsed schema with its dependencies, ready to validate payloads.
+#[derive(Debug)]
+pub struct Schema(Parsed);
+
+#[derive(Debug)]
+enum Parsed {
+    Avro(Box<AvroSchema>),
+    Protobuf(Box<ProtobufSchema>),
+    Json(Box<JsonSchema>),
+}
+
+/// Evaluates an expression for the schema, whichever language it has.
+macro_rules! for_any_format {
+    ($parsed:expr, $schema:ident => $result:expr) => {
+        match $parsed {
+            Parsed::Avro($schema) => $result,
+            Parsed::Protobuf($schema) => $result,
+            Parsed::Json($schema) => $result,
+        }
+    };
+}
+
+impl Schema {
+    /// Parses a schema. Each dependency must come after its own dependencies. A Protobuf schema may be source text, or a
+    /// `FileDescriptorProto` in base64.
+    ///
+    /// # Errors
+    /// The schema is invalid, exceeds a limit, uses an unsupported feature, or refers to something that is not in
+    /// `dependencies`.
+    pub fn parse(format: Format, text: &str, dependencies: &[Dependency<'_>]) -> Result<Self, SchemaError> {
+        if text.len() > MAX_SCHEMA_BYTES {
+            return Err(SchemaError(format!(
+                "the schema has {} bytes, but the limit is {MAX_SCHEMA_BYTES}; split it into schemas that \
+                 reference each other",
+                text.len()
+            )));
+        }
+        let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+        if text.trim().is_empty() {
+            return Err(SchemaError("the schema is empty".to_owned()));
+        }
+        Ok(Self(match format {
+            Format::Avro => Parsed::Avro(Box::new(AvroSchema::parse(text, dependencies)?)),
+            Format::Protobuf => Parsed::Protobuf(Box::new(ProtobufSchema::parse(text, dependencies)?)),
+            Format::Json => Parsed::Json(Box::new(JsonSchema::parse(text, dependencies)?)),
+        }))
+    }
+
+    pub fn format(&self) -> Format {
+        match self.0 {
+            Parsed::Avro(_) => Format::Avro,
+            Parsed::Protobuf(_) => Format::Protobuf,
+            Parsed::Json(_) => Format::Json,
+        }
+    }
+
+    /// Returns the source that the registry stores and serves. Parsing it gives an equal schema.
+    pub fn text(&self) -> &str {
+        for_any_format!(&self.0, schema => schema.text())
+    }
+
+    /// Returns a string that is equal for two schemas if they differ only in spelling, such as whitespace, qualified
+    /// names, or text instead of a descriptor. The registry gives such schemas one id.
+    pub fn identity(&self) -> String {
+        for_any_format!(&self.0, schema => schema.identity())
+    }
+
+    /// Returns the source with everything in a fixed order whose order has no meaning.
+    pub fn normalized(&self) -> String {
+        for_any_format!(&self.0, schema => schema.normalized())
+    }
+
+    /// Returns a Protobuf schema as a `FileDescriptorProto` in base64, and the source of any other schema.
+    pub fn serialized(&self) -> String {
+        match &self.0 {
+            Parsed::Protobuf(schema) => schema.serialized(),
+            _ => self.text().to_owned(),
+        }
+    }
+
+    /// Returns the source formatted for people, with one field on a line or more, so that diffs are readable.
+    pub fn pretty(&self) -> String {
+        for_any_format!(&self.0, schema => schema.pretty())
+    }
+
+    /// Returns the reasons why this schema cannot read events that were written with `writer`.
+    pub fn incompatibilities_with_writer(&self, writer: &Self, policy: JsonPolicy) -> Vec<Incompatibility> {
+        match (&self.0, &writer.0) {
+            (Parsed::Avro(reader), Parsed::Avro(writer)) => reader.incompatibilities_with_writer(writer),
+            (Parsed::Protobuf(reader), Parsed::Protobuf(writer)) => {
+                reader.incompatibilities_with_writer(writer)
+            }
+            (Parsed::Json(reader), Parsed::Json(writer)) => {
+                reader.incompatibilities_with_writer(writer, policy)
+            }
+            _ => vec![Incompatibility {
+                path: "$".to_owned(),
+                rule: "FORMAT_CHANGED",
+                reason: format!(
+                    "the reader uses {} and the writer uses {}; register the new format under another subject",
+                    self.format(),
+                    writer.format()
+                ),
+            }],
+        }
+    }
+
+    /// Checks a payload without decoding it into values.
+    ///
+    /// # Errors
+    /// The first violation.
+    pub fn validate(&self, payload: &Payload<'_>) -> Result<(), Violation> {
+        match &self.0 {
+            Parsed::Avro(schema) => schema.validate(payload.body),
+            Parsed::Protobuf(schema) => {
+                let (indexes, body) = payload.protobuf_message()?;
+                schema.validate(&indexes, body)
+            }
+            Parsed::Json(schema) => schema.validate(payload.body),
+        }
+    }
+
+    /// Converts a payload to JSON on one line.
+    ///
+    /// # Errors
+    /// The payload is not valid for this schema.
+    pub fn to_json(&self, payload: &Payload<'_>) -> Result<String, Violation> {
+        match &self.0 {
+            Parsed::Avro(schema) => schema.to_json(payload.body),
+            Parsed::Protobuf(schema) => {
+                let (indexes, body) = payload.protobuf_message()?;
+                schema.to_json(&indexes, body)
+            }
+            Parsed::Json(schema) => schema.to_json(payload.body),
+        }
+    }
+
+    /// Encodes JSON as a payload, without the id prefix. `message` names a Protobuf message, and defaults to the schema's
+    /// first one. A Protobuf payload starts with the indexes of that message.
+    ///
+    /// # Errors
+    /// The JSON is not valid for this schema, or the schema has no such message.
+    pub fn encode_json(&self, json: &str, message: Option<&str>) -> Result<Vec<u8>, Violation> {
+        match &self.0 {
+            Parsed::Avro(schema) => schema.encode_json(json),
+            Parsed::Protobuf(schema) => {
+                let indexes = schema.message_indexes(message)?;
+                let mut payload = crate::framing::encode_message_indexes(&indexes);
+                payload.extend(schema.encode_json(&indexes, json)?);
+                Ok(payload)
+            }
+            Parsed::Json(schema) => schema.validate(json.as_bytes()).map(|()| json.as_bytes().to_vec()),
+        }
+    }
+
+    /// Returns the bytes that precede an encoded Protobuf message in a payload. They identify `message`, which defaults
+    /// to the schema's first one. Empty for other formats.
+    ///
+    /// # Errors
+    /// The schema has no such message.
+    pub fn message_prefix(&self, message: Option<&str>) -> Result<Vec<u8>, Violation> {
+        match &self.0 {
+            Parsed::Protobuf(schema) => {
+                Ok(crate::framing::encode_message_indexes(&schema.message_indexes(message)?))
+            }
+            _ => Ok(Vec::new()),
+        }
+    }
+}

@@ -1,0 +1,1 @@
+//! The gRPC service of the schema registry.

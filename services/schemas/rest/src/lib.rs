@@ -1,0 +1,1 @@
+//! Translates Confluent's Schema Registry REST API to the gRPC service.

@@ -1,0 +1,1 @@
+//! The schema registry's replicated state and the commands that change it.

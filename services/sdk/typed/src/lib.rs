@@ -1,0 +1,1 @@
+//! Publishers and consumers of typed events for the Rust client.

@@ -64,6 +64,15 @@ impl SdkError {
             _ => None,
         }
     }
+
+    /// If the schema registry rejected the request, returns the `error_code` of its REST API, such as 40401 for an
+    /// unknown subject or 409 for an incompatible schema.
+    pub fn registry_code(&self) -> Option<u32> {
+        match self {
+            Self::Refused(error) => error.metadata.get("registry_code")?.parse().ok(),
+            _ => None,
+        }
+    }
 }
 
 fn describe_foreign_response(endpoints: &str, code: &str, message: &str) -> String {

@@ -27,7 +27,7 @@
 //! | Process a work queue with retries and a dead-letter queue | [`Client::queue_worker`] |
 //! | Connect with a context or the `MERIDIAN_*` environment variables | [`Settings::connect`] |
 //! | Configure authentication and TLS | [`Client::with_api_key`], [`Client::with_tls`] |
-//! | Manage streams, nodes, access control and billing | [`Client::admin`] |
+//! | Manage streams, schemas, nodes, access control and billing | [`Client::admin`] |
 //! | Verify that all regions store the same data | [`verify`] |
 //!
 //! # Terms
@@ -76,6 +76,7 @@ mod publisher;
 mod queue;
 mod queue_admin;
 pub mod residency;
+mod schemas;
 #[doc(hidden)]
 pub mod settings;
 mod shell;

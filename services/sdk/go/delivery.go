@@ -49,7 +49,7 @@ type receipt struct {
 	// Acknowledgement of the batch's first event.
 	ack Ack
 	err error
-	// The new delivery of each event, if the batch was repartitioned.
+	// The new delivery of each event, if the batch was repartitioned or split.
 	movedTo []Delivery
 	// Set together with err, to track which failures the application has seen.
 	publisher   *Publisher

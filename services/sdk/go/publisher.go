@@ -446,9 +446,10 @@ func (p *Publisher) scheduleRetry(now time.Time, lane *lane, err *Error) {
 	p.lastErr = err
 }
 
-// failRejected fails all pending batches of a partition if the oldest one was rejected.
+// failRejected handles a partition whose oldest batch was rejected. Unless the cause is a single event, all its pending batches fail.
 func (p *Publisher) failRejected(now time.Time, partition int) {
-	if window := p.lanes[partition].window; len(window) > 0 && window[0].rejection != nil {
+	lane := p.lanes[partition]
+	if window := lane.window; len(window) > 0 && window[0].rejection != nil && !p.failViolation(now, lane) {
 		p.failPartition(now, partition, window[0].rejection)
 	}
 }

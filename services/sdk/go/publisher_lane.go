@@ -46,6 +46,14 @@ type batch struct {
 	rejection        *PublishError
 }
 
+// reader returns a reader over the batch's events, whether or not the batch has been encoded.
+func (b *batch) reader() (batchReader, error) {
+	if b.encoded != nil {
+		return readBatch(b.encoded)
+	}
+	return b.events(), nil
+}
+
 // lane is a publisher's state for one partition. Batches are numbered, sent and resent in order.
 type lane struct {
 	session    *session
@@ -63,6 +71,8 @@ type lane struct {
 	rejections           int
 	firstSequenceErrorAt time.Time
 	sequenceErrors       int
+	// Number of events that violated the stream's contract since the last acknowledgement.
+	violations int
 	// While the stream changes, isHeld stops new batches from being numbered, and isLeaving stops all sending.
 	isHeld, isLeaving bool
 	lastUsed          time.Time
@@ -188,7 +198,7 @@ func (l *lane) done(batch *batch) {
 	for len(l.window) > 0 && l.window[0].isDone {
 		l.window = l.window[1:]
 	}
-	l.rejections = 0
+	l.rejections, l.violations = 0, 0
 	l.sequenceErrors = 0
 }
 
@@ -279,7 +289,7 @@ func (l *lane) takeAll(now time.Time) []*batch {
 			all = append(all, batch)
 		}
 	}
-	l.session, l.window, l.queue, l.sequenceErrors = nil, nil, nil, 0
+	l.session, l.window, l.queue, l.sequenceErrors, l.violations = nil, nil, nil, 0, 0
 	l.resendAt(now)
 	return all
 }

@@ -117,12 +117,9 @@ func (p *Publisher) repartition(now time.Time) {
 
 // redistribute decodes a batch and queues each event in its new partition.
 func (p *Publisher) redistribute(from int, batch *batch, pendingSwitch *logSwitch) error {
-	events := batch.events()
-	if batch.encoded != nil {
-		var err error
-		if events, err = readBatch(batch.encoded); err != nil {
-			return err
-		}
+	events, err := batch.reader()
+	if err != nil {
+		return err
 	}
 	for index := int32(0); ; index++ {
 		event, _, ok, err := events.next()
@@ -138,12 +135,7 @@ func (p *Publisher) redistribute(from int, batch *batch, pendingSwitch *logSwitc
 		}
 		if to >= len(p.lanes) {
 			// The event's partition does not exist in the new stream.
-			failed := newReceipt()
-			p.failures.add(p, failed, 1, &PublishError{Err: pendingSwitch.cause})
-			close(failed.settled)
-			batch.receipt.movedTo = append(batch.receipt.movedTo, Delivery{receipt: failed})
-			p.memory.Release(costOf(&event))
-			p.addPending(-1)
+			batch.receipt.movedTo = append(batch.receipt.movedTo, p.failEvent(&event, &PublishError{Err: pendingSwitch.cause}))
 			continue
 		}
 		delivery, _ := p.lanes[to].push(&event, isPinned, costOf(&event), p.options.BatchBytes)
@@ -151,4 +143,11 @@ func (p *Publisher) redistribute(from int, batch *batch, pendingSwitch *logSwitc
 	}
 	close(batch.receipt.settled)
 	return nil
+}
+
+// failEvent fails one event that was taken out of its batch, and returns its new delivery.
+func (p *Publisher) failEvent(event *Event, err *PublishError) Delivery {
+	failed := &batch{batchBuilder: batchBuilder{count: 1}, receipt: newReceipt(), cost: costOf(event)}
+	p.settle(failed, err)
+	return Delivery{receipt: failed.receipt}
 }

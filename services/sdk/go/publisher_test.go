@@ -47,6 +47,9 @@ type fakeNode struct {
 	streamRegions []*meridianv1.StreamRegion
 }
 
+// invalidValue violates the contract of a fakeNode's stream.
+const invalidValue = "invalid"
+
 type fakeLane struct {
 	events []Event
 	known  map[int64][]fakeBatch
@@ -167,6 +170,10 @@ func (n *fakeNode) appendBatch(request *meridianv1.PublishBatchesRequest) *merid
 	events, err := decodeEvents(request.GetBatch())
 	if err != nil {
 		return reject(ReasonBadBatch, codes.InvalidArgument)
+	}
+	if index := slices.IndexFunc(events, func(event Event) bool { return string(event.Value) == invalidValue }); index >= 0 {
+		reject(ReasonBadBatch, codes.InvalidArgument).GetError().Metadata[eventIndexDetail] = strconv.Itoa(index)
+		return response
 	}
 	var sender producer
 	sender.id, sender.sequence = producerOf(request.GetBatch())

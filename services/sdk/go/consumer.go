@@ -102,7 +102,16 @@ type Consumer struct {
 	assignedStreamPartitions uint32
 	// A group member shares it with its successive consumers.
 	stalls *stallReporter
+	// Nil unless BeforeDelivery was called.
+	beforeDelivery DeliveryHook
 }
+
+// DeliveryHook prepares an event for delivery, for example by fetching its schema. If it returns an error, Events yields that error and
+// ends. The event does not count as delivered, so the next call of Events starts with it.
+type DeliveryHook func(ctx context.Context, event ConsumedEvent) error
+
+// BeforeDelivery sets a hook that [Consumer.Events] calls for each event, before the cursor moves past that event.
+func (c *Consumer) BeforeDelivery(hook DeliveryHook) { c.beforeDelivery = hook }
 
 // isExcluded applies the partition filter on the client: older nodes ignore the filter, and cursors cover all partitions.
 func (c *Consumer) isExcluded(partition uint32) bool {
@@ -156,7 +165,7 @@ func (c *Consumer) Events(ctx context.Context) iter.Seq2[ConsumedEvent, error] {
 		var failingSince, damagedSince time.Time
 		wait := backoff{}
 		for {
-			subscription := &subscription{consumer: c, yield: yield}
+			subscription := &subscription{consumer: c, caller: ctx, yield: yield}
 			err := subscription.run(ctx)
 			if subscription.isStopped || errors.Is(err, errCaughtUp) {
 				return
@@ -251,9 +260,11 @@ func (c *Consumer) explainForeignCursor(ctx context.Context, rejection *Error) *
 // subscription is one Subscribe call of a consumer, on its own connection.
 type subscription struct {
 	consumer *Consumer
-	yield    func(ConsumedEvent, error) bool
-	node     *node
-	sentKey  string
+	// The context of Events, which stays valid if the connection breaks.
+	caller  context.Context
+	yield   func(ConsumedEvent, error) bool
+	node    *node
+	sentKey string
 	// Flow-control credit, in bytes, that has been used and not yet returned to the node.
 	consumedCredit uint64
 	// True once the application has left the Events loop.
@@ -464,15 +475,24 @@ func (s *subscription) handleBatch(batch *meridianv1.Batch) error {
 		if offset < first {
 			continue
 		}
-		progress.advance(lane, offset+1)
 		// Nodes send whole batches, and the events in a batch are not sorted by time.
 		if !notBefore.IsZero() && event.Time.UnixMilli() < notBefore.UnixMilli() {
+			progress.advance(lane, offset+1)
 			continue
 		}
-		s.hasDelivered = true
-		if !s.yield(ConsumedEvent{
+		consumed := ConsumedEvent{
 			Lane: lane, Offset: offset, HLC: batch.GetHlc(), Time: event.Time, Key: event.Key, Value: event.Value, Headers: event.Headers,
-		}, nil) {
+		}
+		if hook := s.consumer.beforeDelivery; hook != nil {
+			if err := hook(s.caller, consumed); err != nil {
+				s.isStopped = true
+				s.yield(ConsumedEvent{}, err)
+				return nil
+			}
+		}
+		progress.advance(lane, offset+1)
+		s.hasDelivered = true
+		if !s.yield(consumed, nil) {
 			s.isStopped = true
 			return nil
 		}

@@ -6,6 +6,7 @@
 //   - read a stream with [Client.NewConsumer];
 //   - join a consumer group with [Client.NewGroupConsumer];
 //   - process a work queue with [Client.NewQueueWorker];
+//   - publish and consume Protobuf, JSON or Avro values with package typed;
 //   - administer the cluster by passing the Client to the generated gRPC clients in package meridianv1.
 //
 // Publishing is idempotent and keeps the order of events within a partition. Consumers receive the events of all regions, in order within

@@ -99,6 +99,9 @@ type GroupConsumer struct {
 	stalls  stallReporter
 	home    regionPin
 
+	// Nil unless BeforeDelivery was called.
+	beforeDelivery DeliveryHook
+
 	// Lock that serialises commits, so that an older commit cannot overwrite a newer one.
 	committing chan struct{}
 	tasks      sync.WaitGroup
@@ -228,6 +231,9 @@ func (g *GroupConsumer) Events(ctx context.Context) iter.Seq2[GroupEvent, error]
 	}
 }
 
+// BeforeDelivery sets a hook that [GroupConsumer.Events] calls for each event, before that event can be committed. Call it before Events.
+func (g *GroupConsumer) BeforeDelivery(hook DeliveryHook) { g.beforeDelivery = hook }
+
 // nextStep is the next action of the Events loop.
 type nextStep struct {
 	changes  assignmentChanges
@@ -263,7 +269,7 @@ func (g *GroupConsumer) next(interrupt context.CancelFunc) nextStep {
 	}
 	reader := &Consumer{
 		client: g.client, name: g.name, stream: g.stream, partitionFilter: map[uint32]bool{}, stalls: &g.stalls,
-		options: ConsumerOptions{CreditBytes: defaultCreditBytes, Timeout: defaultTimeout},
+		options: ConsumerOptions{CreditBytes: defaultCreditBytes, Timeout: defaultTimeout}, beforeDelivery: g.beforeDelivery,
 	}
 	reader.progress.pos, reader.assignedStreamPartitions = pos, g.member.streamPartitions
 	for _, partition := range partitions {

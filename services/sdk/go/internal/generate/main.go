@@ -31,7 +31,7 @@ const (
 )
 
 // Proto files of the public API, including their imports.
-var protoFiles = []string{"common", "events", "streams", "groups", "queues", "access", "cluster", "terms", "invoice", "usage", "billing", "topology", "links"}
+var protoFiles = []string{"common", "events", "streams", "groups", "queues", "access", "cluster", "terms", "invoice", "usage", "billing", "topology", "links", "schemas"}
 
 func main() {
 	log.SetFlags(0)

@@ -92,7 +92,7 @@ func limitCase(name, first, second string) attributeCase {
 
 var labelsCase = attributeCase{name: "labels", config: stages{`{ a = "1" }`, `{ b = "2" }`}, cluster: stages{"map[a:1]", "map[b:2]"}}
 
-var resourceCases = []resourceCase{
+var resourceCases = slices.Concat(schemaCases, []resourceCase{
 	{kind: "tenant", importID: "table", read: rowOf(func(c *clusterClient) *listCache[*v1.Tenant] { return c.tenants }, "table"), attributes: []attributeCase{
 		{name: "name", config: always(`"table"`), cluster: always("table")},
 		{name: "destroy_dead_letters", config: stages{"false", "true"}, local: true},
@@ -201,7 +201,7 @@ var resourceCases = []resourceCase{
 		{name: "amount", config: stages{`"1.25"`, `"2.25"`, `"2.25"`}, cluster: stages{"1.25", "2.25", "2.25"}},
 		{name: "thresholds", config: stages{"[50]", "[60, 70]"}, cluster: stages{"[50]", "[60 70]"}},
 	}},
-}
+})
 
 // onlyRowOf returns the fields of a principal's only row.
 func onlyRowOf[V interface {

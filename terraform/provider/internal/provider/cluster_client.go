@@ -28,6 +28,7 @@ type clusterClient struct {
 	billing v1.BillingServiceClient
 	regions v1.TopologyServiceClient
 	links   v1.LinkServiceClient
+	schemas v1.SchemaServiceClient
 	timeout time.Duration
 	// tenant returns the default tenant, for resources that set none.
 	tenant func(context.Context) (string, error)
@@ -61,7 +62,7 @@ func newClusterClient(conn grpc.ClientConnInterface, timeout time.Duration, tena
 		streams: v1.NewStreamServiceClient(conn), access: v1.NewAccessServiceClient(conn), cluster: v1.NewClusterServiceClient(conn),
 		groups: v1.NewGroupServiceClient(conn), queues: v1.NewQueueServiceClient(conn), events: v1.NewEventServiceClient(conn),
 		billing: v1.NewBillingServiceClient(conn), regions: v1.NewTopologyServiceClient(conn), links: v1.NewLinkServiceClient(conn),
-		timeout: timeout, tenant: tenant, streamsByTenant: map[string]*listCache[*v1.Stream]{},
+		schemas: v1.NewSchemaServiceClient(conn), timeout: timeout, tenant: tenant, streamsByTenant: map[string]*listCache[*v1.Stream]{},
 	}
 	c.tenants = newListCache((*v1.Tenant).GetName, func(ctx context.Context, token string) ([]*v1.Tenant, string, error) {
 		page, err := c.access.ListTenants(ctx, &v1.ListTenantsRequest{PageToken: token})

@@ -50,6 +50,15 @@ var exclusions = map[string]string{
 	"QueueService.PutShareGroupSettings":  "Kafka's admin clients call it. The queue resource has the same settings.",
 	"QueueService.ListShareGroupSettings": "Kafka's admin clients and backups call it.",
 
+	"SchemaService.ImportSchemas":      "A one-time action: `meridian import kafka`, or a restore from a backup.",
+	"SchemaService.GetSchema":          "Called by consumers. Terraform reads schemas by subject.",
+	"SchemaService.ListSchemaVersions": "Many subjects are registered by publishers: `meridian schema list`.",
+	"SchemaService.ListSchemaContexts": "A context needs no configuration: it exists while it has subjects.",
+	"SchemaService.ListSchemaSettings": "Backups call it.",
+	"SchemaService.ListStreamClients":  "Live data: the stream's page in the console.",
+	"SchemaService.DecodePayloads":     "Called by the console.",
+	"SchemaService.ExportAsyncApi":     "Generated documentation.",
+
 	"BillingService.StartMetering":     "The first organisation does it, and it cannot be undone. For another window: `meridian billing start`.",
 	"BillingService.GetMetering":       "It changes with each window: `meridian billing status`.",
 	"BillingService.GetUsage":          "Live data: `meridian usage`.",
@@ -84,7 +93,7 @@ func TestProviderCoversTheAPI(t *testing.T) {
 	}
 	for _, file := range []protoreflect.FileDescriptor{v1.File_meridian_v1_streams_proto, v1.File_meridian_v1_access_proto, v1.File_meridian_v1_cluster_proto,
 		v1.File_meridian_v1_groups_proto, v1.File_meridian_v1_queues_proto, v1.File_meridian_v1_billing_proto,
-		v1.File_meridian_v1_topology_proto, v1.File_meridian_v1_links_proto} {
+		v1.File_meridian_v1_topology_proto, v1.File_meridian_v1_links_proto, v1.File_meridian_v1_schemas_proto} {
 		for i := range file.Services().Len() {
 			service := file.Services().Get(i)
 			for j := range service.Methods().Len() {
@@ -94,7 +103,8 @@ func TestProviderCoversTheAPI(t *testing.T) {
 		}
 	}
 	for settings, of := range map[protoreflect.ProtoMessage]resource.Resource{&v1.StreamSettings{}: &streamResource{}, &v1.QueueSettings{}: &queueResource{},
-		&v1.Organisation{}: &organisationResource{}, &v1.Quota{}: &quotaResource{}, &v1.Budget{}: &budgetResource{}, &v1.RateCard{}: &rateCardResource{}} {
+		&v1.Organisation{}: &organisationResource{}, &v1.Quota{}: &quotaResource{}, &v1.Budget{}: &budgetResource{}, &v1.RateCard{}: &rateCardResource{},
+		&v1.SchemaSettings{}: &schemaConfigResource{}, &v1.StreamContract{}: &contractResource{}} {
 		message, attributes := settings.ProtoReflect().Descriptor(), schemaOf(of).Attributes
 		for i := range message.Fields().Len() {
 			name := string(message.Fields().Get(i).Name())

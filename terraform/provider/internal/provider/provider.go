@@ -1,5 +1,5 @@
 // Package provider manages Meridian's resources with Terraform: streams, consumer groups, work queues, tenants, service accounts, API
-// keys, grants, organisations, quotas, budgets and rate cards.
+// keys, grants, schemas, organisations, quotas, budgets and rate cards.
 package provider
 
 import (
@@ -180,6 +180,9 @@ func (p *meridianProvider) Resources(context.Context) []func() resource.Resource
 		func() resource.Resource { return &rateCardResource{} },
 		func() resource.Resource { return &regionResource{} },
 		func() resource.Resource { return &linkResource{} },
+		func() resource.Resource { return &schemaResource{} },
+		func() resource.Resource { return &schemaConfigResource{} },
+		func() resource.Resource { return &contractResource{} },
 	}
 }
 
@@ -195,6 +198,7 @@ func (p *meridianProvider) DataSources(context.Context) []func() datasource.Data
 		func() datasource.DataSource { return &regionsData{} },
 		func() datasource.DataSource { return &streamsData{} },
 		func() datasource.DataSource { return &readinessData{} },
+		func() datasource.DataSource { return &schemaData{} },
 	}
 }
 

@@ -104,6 +104,9 @@ func tableRows[A attribute](page *strings.Builder, prefix string, attributes map
 		if nested, ok := any(field).(dataschema.ListNestedAttribute); ok {
 			tableRows(page, prefix+name+"[].", nested.NestedObject.Attributes)
 		}
+		if nested, ok := any(field).(schema.ListNestedAttribute); ok {
+			tableRows(page, prefix+name+"[].", nested.NestedObject.Attributes)
+		}
 		if nested, ok := any(field).(schema.MapNestedAttribute); ok {
 			tableRows(page, prefix+name+"[].", nested.NestedObject.Attributes)
 		}

@@ -1,4 +1,4 @@
-// The generic resource behind organisations, quotas, budgets, rate cards, regions and links.
+// The generic resource behind organisations, quotas, budgets, rate cards, regions, links, schemas and contracts.
 
 package provider
 

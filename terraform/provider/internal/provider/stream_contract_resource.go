@@ -1,0 +1,137 @@
+// The meridian_stream_contract resource.
+
+package provider
+
+import (
+	"context"
+
+	"github.com/hashicorp/terraform-plugin-framework/path"
+	"github.com/hashicorp/terraform-plugin-framework/resource"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema/booldefault"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema/planmodifier"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringdefault"
+	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringplanmodifier"
+	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
+	"github.com/hashicorp/terraform-plugin-framework/types"
+	"google.golang.org/protobuf/proto"
+
+	meridian "meridian.internal/meridian.git/services/sdk/go"
+	v1 "meridian.internal/meridian.git/services/sdk/go/meridianv1"
+)
+
+var enforcements = enumNames[v1.SchemaEnforcement]{
+	"off":     v1.SchemaEnforcement_SCHEMA_ENFORCEMENT_UNSPECIFIED,
+	"id":      v1.SchemaEnforcement_SCHEMA_ENFORCEMENT_ID,
+	"payload": v1.SchemaEnforcement_SCHEMA_ENFORCEMENT_PAYLOAD,
+}
+
+type contractResource struct {
+	rowResource[contractModel, v1.StreamContract, *contractModel]
+}
+
+type contractModel struct {
+	Tenant           types.String `tfsdk:"tenant"`
+	Stream           types.String `tfsdk:"stream"`
+	Owner            types.String `tfsdk:"owner"`
+	Description      types.String `tfsdk:"description"`
+	KeyEnforcement   types.String `tfsdk:"key_enforcement"`
+	ValueEnforcement types.String `tfsdk:"value_enforcement"`
+	KeySubject       types.String `tfsdk:"key_subject"`
+	ValueSubject     types.String `tfsdk:"value_subject"`
+	ReportOnly       types.Bool   `tfsdk:"report_only"`
+}
+
+func (*contractModel) kind() rowKind {
+	return rowKind{name: "stream contract", identity: []string{"tenant", "stream"}, importedAs: "by the ID `TENANT/STREAM`", alwaysExists: true,
+		errorPaths: errorPaths{meridian.ReasonStreamNotFound: path.Root("stream")}}
+}
+
+func (*contractModel) schema() schema.Schema {
+	enforcement := func(part string) schema.StringAttribute {
+		return schema.StringAttribute{Optional: true, Computed: true, Default: stringdefault.StaticString("off"), Validators: enforcements.validators(),
+			MarkdownDescription: "Check of each published " + part + ": `off` (the default), `id` (it carries the ID of one of the subject's schemas) or " +
+				"`payload` (it is also valid for that schema)."}
+	}
+	subject := func(part string) schema.StringAttribute {
+		return schema.StringAttribute{Optional: true,
+			MarkdownDescription: "Subject of the " + part + "s. Defaults to `STREAM-" + part + "`. `*` accepts every subject of the default context."}
+	}
+	return schema.Schema{
+		MarkdownDescription: "A stream's owner, description and [schema enforcement](../develop/schemas.md#enforcement). Deleting the resource turns enforcement off.",
+		Attributes: map[string]schema.Attribute{
+			"tenant": tenantAttribute("stream"),
+			"stream": schema.StringAttribute{Required: true, Validators: []validator.String{nameValidator{"stream"}},
+				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()}, MarkdownDescription: "Name of the stream. Changing it replaces the resource."},
+			"owner":           schema.StringAttribute{Optional: true, MarkdownDescription: "Team or person to contact about the stream."},
+			"description":     schema.StringAttribute{Optional: true, MarkdownDescription: "Description of the stream's events."},
+			"key_enforcement": enforcement("key"), "value_enforcement": enforcement("value"),
+			"key_subject": subject("key"), "value_subject": subject("value"),
+			"report_only": schema.BoolAttribute{Optional: true, Computed: true, Default: booldefault.StaticBool(false),
+				MarkdownDescription: "Whether violations are only counted, instead of rejected. Defaults to `false`."},
+		},
+	}
+}
+
+func (r *contractResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
+	r.planTenant(ctx, req, resp)
+}
+
+func (m *contractModel) key() string { return m.Tenant.ValueString() + "/" + m.Stream.ValueString() }
+
+func (m *contractModel) parseKey(key string) (isValid bool) {
+	m.Tenant, m.Stream, isValid = cutTenant(key)
+	return isValid && namePattern.MatchString(m.Stream.ValueString())
+}
+
+func (m *contractModel) ref() *v1.StreamRef {
+	return &v1.StreamRef{Tenant: m.Tenant.ValueString(), Stream: m.Stream.ValueString()}
+}
+
+func (m *contractModel) cache(c *clusterClient) *listCache[*v1.StreamContract] {
+	return singleRow(c, m.key(), m.fetch)
+}
+
+// checkVisible has nothing to check, because fetch fails without permission.
+func (*contractModel) checkVisible(context.Context, *clusterClient) error { return nil }
+
+// fetch returns nil only if the stream does not exist.
+func (m *contractModel) fetch(ctx context.Context, c *clusterClient) (*v1.StreamContract, error) {
+	response, err := c.schemas.GetStreamContract(ctx, &v1.GetStreamContractRequest{Stream: m.ref()})
+	if isNotFound(err) {
+		return nil, nil
+	}
+	contract := &v1.StreamContract{}
+	proto.Merge(contract, response.GetContract())
+	return contract, err
+}
+
+func (m *contractModel) setFrom(row *v1.StreamContract) {
+	m.Owner, m.Description = refreshedText(m.Owner, row.GetOwner()), refreshedText(m.Description, row.GetDescription())
+	m.KeyEnforcement, m.ValueEnforcement = enforcements.name(row.GetKeyEnforcement()), enforcements.name(row.GetValueEnforcement())
+	m.KeySubject, m.ValueSubject = refreshedText(m.KeySubject, row.GetKeySubject()), refreshedText(m.ValueSubject, row.GetValueSubject())
+	m.ReportOnly = types.BoolValue(row.GetReportOnly())
+}
+
+func (m *contractModel) put(ctx context.Context, c *clusterClient, before *contractModel, current *v1.StreamContract) error {
+	if before == nil && proto.Size(current) > 0 && !matchesAny(current, m) {
+		return errAlreadyExists
+	}
+	if before != nil && !matchesAny(current, before, m) {
+		return errStalePlan
+	}
+	_, err := c.schemas.PutStreamContract(ctx, &v1.PutStreamContractRequest{Stream: m.ref(), Contract: &v1.StreamContract{
+		Owner: m.Owner.ValueString(), Description: m.Description.ValueString(),
+		KeyEnforcement: enforcements.value(m.KeyEnforcement), ValueEnforcement: enforcements.value(m.ValueEnforcement),
+		KeySubject: m.KeySubject.ValueString(), ValueSubject: m.ValueSubject.ValueString(), ReportOnly: m.ReportOnly.ValueBool(),
+	}})
+	return err
+}
+
+func (m *contractModel) remove(ctx context.Context, c *clusterClient) error {
+	_, err := c.schemas.PutStreamContract(ctx, &v1.PutStreamContractRequest{Stream: m.ref(), Contract: &v1.StreamContract{}})
+	if isNotFound(err) {
+		return nil
+	}
+	return err
+}

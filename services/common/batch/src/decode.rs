@@ -7,8 +7,8 @@ use bytes::Bytes;
 use meridian_types::{Offset, Timestamp};
 
 use crate::record_reader::RecordReader;
-use crate::validate::validate_with_records;
-use crate::{BatchError, BatchInfo, BatchView, Event, Header, Limits, Record};
+use crate::validate::{accept_batch, validate_with_records};
+use crate::{BatchError, BatchInfo, BatchView, Event, HEADER_BYTES, Header, Limits, Record};
 
 /// Validates a batch like [`validate`](crate::validate), then returns its records.
 ///
@@ -24,15 +24,32 @@ pub fn decode(bytes: Bytes, limits: &Limits) -> Result<Records, BatchError> {
         Cow::Borrowed(record_bytes) => bytes.slice_ref(record_bytes),
         Cow::Owned(record_bytes) => Bytes::from(record_bytes),
     };
-    Ok(Records {
-        info,
-        base_offset: view.base_offset(),
-        base_timestamp: view.base_timestamp(),
-        limits: *limits,
-        record_bytes,
-        byte_position: 0,
-        next_record_index: 0,
-    })
+    Ok(Records::new(&view, info, limits, record_bytes))
+}
+
+/// Accepts a batch like [`accept_non_transactional`](crate::accept_non_transactional) or, with `allow_transactional`, like
+/// [`accept_in_transaction`](crate::accept_in_transaction). Also returns its records, which are decompressed only once.
+///
+/// # Errors
+/// [`BatchError`] for the first problem found.
+pub fn accept_and_decode(
+    batch: Bytes,
+    limits: &Limits,
+    allow_transactional: bool,
+) -> Result<(Bytes, Records), BatchError> {
+    let (batch, info, decompressed) = accept_batch(batch, limits, allow_transactional)?;
+    let record_bytes = decompressed.map_or_else(|| batch.slice(HEADER_BYTES..), Bytes::from);
+    let records = Records::new(&BatchView::new(&batch)?, info, limits, record_bytes);
+    Ok((batch, records))
+}
+
+/// An event that borrows from its batch. See [`Records::borrowed`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BorrowedEvent<'a, const N: usize> {
+    pub key: Option<&'a [u8]>,
+    pub value: Option<&'a [u8]>,
+    /// For each requested header key, the value of the event's last header with that key.
+    pub headers: [Option<&'a [u8]>; N],
 }
 
 /// An iterator over the records of a valid batch, in offset order. Records are decoded lazily, because a million tiny
@@ -50,6 +67,38 @@ pub struct Records {
 }
 
 impl Records {
+    fn new(view: &BatchView<'_>, info: BatchInfo, limits: &Limits, record_bytes: Bytes) -> Self {
+        Self {
+            info,
+            base_offset: view.base_offset(),
+            base_timestamp: view.base_timestamp(),
+            limits: *limits,
+            record_bytes,
+            byte_position: 0,
+            next_record_index: 0,
+        }
+    }
+
+    /// Iterates over all events of the batch without allocating, and picks out the headers with `header_keys`.
+    pub fn borrowed<const N: usize>(
+        &self,
+        header_keys: [&'static str; N],
+    ) -> impl Iterator<Item = BorrowedEvent<'_, N>> {
+        let mut reader = RecordReader::new(&self.record_bytes, 0, self.base_timestamp);
+        (0..self.info.events).map(move |_| {
+            let mut headers = [None; N];
+            let record = reader.read_record(&self.limits, |key, value| {
+                if let Some(index) = header_keys.iter().position(|requested| *requested == key) {
+                    headers[index] = value;
+                }
+            });
+            match record {
+                Ok(record) => BorrowedEvent { key: record.key, value: record.value, headers },
+                Err(error) => unreachable!("the batch was already validated: {error}"),
+            }
+        })
+    }
+
     /// Returns the summary of the whole batch, however many records have been read.
     pub fn info(&self) -> &BatchInfo {
         &self.info

@@ -33,7 +33,7 @@ mod view;
 
 pub use builder::BatchBuilder;
 pub use codec::Codec;
-pub use decode::{Records, decode};
+pub use decode::{BorrowedEvent, Records, accept_and_decode, decode};
 pub use error::{BatchError, RecordFault};
 pub use event::{Event, Header, MAX_TIMESTAMP, Record};
 pub use foreign::{decode_foreign_batch, rewrite_producer};

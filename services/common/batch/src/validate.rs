@@ -46,7 +46,7 @@ pub fn validate(bytes: &[u8], limits: &Limits) -> Result<BatchInfo, BatchError> 
 /// # Errors
 /// As for [`validate`], except for `maxTimestamp`.
 pub fn accept_non_transactional(batch: Bytes, limits: &Limits) -> Result<(Bytes, BatchInfo), BatchError> {
-    accept_batch(batch, limits, false)
+    accept_batch(batch, limits, false).map(|(batch, batch_info, _)| (batch, batch_info))
 }
 
 /// Like [`accept_non_transactional`], but also allows a transactional batch.
@@ -54,27 +54,31 @@ pub fn accept_non_transactional(batch: Bytes, limits: &Limits) -> Result<(Bytes,
 /// # Errors
 /// As for [`accept_non_transactional`].
 pub fn accept_in_transaction(batch: Bytes, limits: &Limits) -> Result<(Bytes, BatchInfo), BatchError> {
-    accept_batch(batch, limits, true)
+    accept_batch(batch, limits, true).map(|(batch, batch_info, _)| (batch, batch_info))
 }
 
-fn accept_batch(
+/// Also returns the decompressed records of a compressed batch.
+pub(crate) fn accept_batch(
     batch: Bytes,
     limits: &Limits,
     allow_transactional: bool,
-) -> Result<(Bytes, BatchInfo), BatchError> {
+) -> Result<(Bytes, BatchInfo, Option<Vec<u8>>), BatchError> {
     let view = BatchView::new(&batch)?;
-    let (batch_info, _) = scan_records(&view, limits, allow_transactional)?;
+    let (batch_info, decompressed) = match scan_records(&view, limits, allow_transactional)? {
+        (batch_info, Cow::Owned(records)) => (batch_info, Some(records)),
+        (batch_info, Cow::Borrowed(_)) => (batch_info, None),
+    };
     // The timestamp was validated, so the cast is lossless.
     let latest_timestamp = batch_info.max_timestamp.0 as i64;
     if view.max_timestamp() == latest_timestamp {
-        return Ok((batch, batch_info));
+        return Ok((batch, batch_info, decompressed));
     }
     let mut batch = batch.try_into_mut().unwrap_or_else(|shared| BytesMut::from(&shared[..]));
     batch[MAX_TIMESTAMP_POSITION..MAX_TIMESTAMP_POSITION + 8]
         .copy_from_slice(&latest_timestamp.to_be_bytes());
     let crc = crc32c(&batch[ATTRIBUTES..]);
     batch[CRC..CRC + 4].copy_from_slice(&crc.to_be_bytes());
-    Ok((batch.freeze(), batch_info))
+    Ok((batch.freeze(), batch_info, decompressed))
 }
 
 /// Validates a batch and returns its uncompressed records too.

@@ -9,8 +9,8 @@ use meridian_batch::layout::{
     ATTRIBUTES, BATCH_LENGTH_OFFSET, CRC, LEADER_EPOCH, MAGIC, MAX_TIMESTAMP_POSITION,
 };
 use meridian_batch::{
-    BatchBuilder, BatchError, BatchView, Codec, Event, HEADER_BYTES, Limits, accept_non_transactional,
-    decode, stamp_offset_and_epoch, stamped, validate,
+    BatchBuilder, BatchError, BatchView, Codec, Event, HEADER_BYTES, Limits, accept_and_decode,
+    accept_non_transactional, decode, stamp_offset_and_epoch, stamped, validate,
 };
 use meridian_types::{LogEpoch, Offset, Timestamp};
 use proptest::prelude::*;
@@ -19,6 +19,21 @@ const LIMITS: Limits = Limits::DEFAULT;
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
+
+    #[test]
+    fn borrowed_events_have_last_value_of_requested_header(mut events in events(), codec in codecs()) {
+        for value in ["first", "last"] {
+            events[0].headers.push(meridian_batch::Header { key: "schema".to_owned(), value: Some(value.into()) });
+        }
+        let batch = build_batch(codec, None, &events);
+        let (accepted, records) = accept_and_decode(batch.clone(), &LIMITS, false).unwrap();
+        prop_assert_eq!(accepted, batch);
+        let borrowed: Vec<_> = records.borrowed(["schema"]).collect();
+        prop_assert_eq!((borrowed.len(), borrowed[0].headers), (events.len(), [Some(&b"last"[..])]));
+        for (borrowed, event) in borrowed.iter().zip(&events) {
+            prop_assert_eq!((borrowed.key, borrowed.value), (event.key.as_deref(), event.value.as_deref()));
+        }
+    }
 
     #[test]
     fn events_round_trip(events in events(), codec in codecs(), producer in producers()) {

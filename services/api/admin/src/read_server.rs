@@ -314,6 +314,21 @@ impl v1::read_service_server::ReadService for ReadServer {
         Ok(Response::new(node_report(admin.reads())))
     }
 
+    async fn read_clients(
+        &self,
+        request: Request<v1::ReadClientsRequest>,
+    ) -> Result<Response<v1::ListStreamClientsResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
+        let stream = StreamId(request.stream_id);
+        let mut clients = admin.gateway().observed_clients().of_stream(stream);
+        if !may_read_stream(&admin, node, stream) {
+            // The path of a violation can contain property names from an event.
+            clients.iter_mut().for_each(|client| client.last_violation.clear());
+        }
+        Ok(Response::new(v1::ListStreamClientsResponse { clients, unreachable_nodes: Vec::new() }))
+    }
+
     async fn read_log_ends(
         &self,
         request: Request<v1::ReadLogEndsRequest>,

@@ -23,6 +23,7 @@ use super::group_service::{GroupApi, ResolvedGroup, unexpected_response_error};
 use crate::manager::GroupManager;
 use crate::queue::exposure::exposes_dead_letters;
 use crate::queue::residency::check_dead_letter_regions;
+use meridian_gateway::gateway::observed_clients::ClientRole;
 use meridian_gateway::gateway::quota_table::limit::FETCH_LIMITS;
 use meridian_gateway::quotas::accounting::charge_for_read;
 
@@ -201,6 +202,7 @@ impl QueueApi {
         Box::pin(self.check_region(&id, &request.region, request.failed_over)).await?;
         self.0.gateway().check_disk_space(self.0.shard_of_group(&id))?;
         self.0.gateway().require_feature_level(FeatureLevel::Groups).await?;
+        self.0.gateway().observe_client(id.stream, ClientRole::Consumer);
         // Time spent waiting for the quota counts against the request's `wait_ms`.
         let (started, max_wait) = (Instant::now(), Duration::from_millis(request.wait_ms));
         self.0.gateway().wait_for_quota(id.tenant, FETCH_LIMITS, max_wait).await?;

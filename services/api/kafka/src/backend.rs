@@ -61,6 +61,9 @@ pub trait Caller: Clone + Send + Sync + 'static {
     /// UNAUTHENTICATED if its key was revoked or has expired, or its account was deleted.
     fn check_credentials(&self) -> Result<(), ApiError>;
 
+    /// Tells the backend the client id in the header of a request.
+    fn set_client_id(&self, _client_id: &str) {}
+
     /// Returns the cluster as Kafka clients see it, which consists of this region's nodes.
     fn cluster_info(&self) -> ClusterInfo;
 

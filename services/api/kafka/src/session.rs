@@ -53,6 +53,9 @@ impl<C: Caller> Session<C> {
 
     /// Creates the session for another request on this connection, with the client id from its header.
     pub fn for_request(&self, client_id: Option<StrBytes>) -> Self {
+        if let Some(client_id) = &client_id {
+            self.caller.set_client_id(client_id);
+        }
         Self {
             caller: self.caller.clone(),
             client_id: client_id.unwrap_or_default(),

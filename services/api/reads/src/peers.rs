@@ -387,6 +387,18 @@ impl Peers<'_> {
         self.await_while_alive(node, response).await
     }
 
+    /// Returns the clients of a stream that `node` has observed.
+    pub async fn stream_clients(
+        self,
+        node: NodeId,
+        stream: StreamId,
+    ) -> Result<Vec<v1::StreamClient>, PeerError> {
+        let request = v1::ReadClientsRequest { call: self.call_header(node), stream_id: stream.0 };
+        let mut client = self.client(node)?;
+        let response = with_timeout(async { Ok(client.read_clients(request).await?.into_inner().clients) });
+        self.await_while_alive(node, response).await
+    }
+
     /// Returns the ends of a node's logs, and of the lanes that would be lost with the region `lanes_of`.
     pub async fn log_ends(
         self,

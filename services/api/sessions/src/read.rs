@@ -19,6 +19,7 @@ use meridian_wire::{ApiError, Reason};
 
 use super::session::ProtocolSession;
 use meridian_gateway::Gateway;
+use meridian_gateway::gateway::observed_clients::ClientRole;
 use meridian_gateway::gateway::quota_table::limit::FETCH_LIMITS;
 use meridian_gateway::quotas::throttle::MAX_THROTTLE_WAIT;
 use meridian_gateway::subscribe::delivery_tracker::count_delivered;
@@ -143,6 +144,7 @@ impl ProtocolSession {
                 let stream_row =
                     gateway.check_readable().and_then(|()| self.0.read_call.authorized_stream(stream));
                 let admission_result = stream_row.and_then(|stream_row| {
+                    gateway.observe_client(stream, ClientRole::Consumer);
                     gateway.caller_quotas(stream_row.tenant).admit_connection(gateway.caller().connection())
                 });
                 Some((stream, admission_result.err()?))

@@ -23,6 +23,7 @@ use tower::Layer as _;
 use meridian_gateway::Gateway;
 use meridian_gateway::admission::credentials::AuthError;
 use meridian_gateway::gateway::caller::{AuthMethod, Caller, SessionCredential};
+use meridian_gateway::gateway::observed_clients::Client;
 use meridian_gateway::publish::durability::FramePosition;
 use meridian_reads::lane_reader::RemoteRangesCache;
 use meridian_reads::residency::stores_stream;
@@ -109,6 +110,7 @@ impl ProtocolSessions {
         login: Option<(PrincipalName, SessionCredential)>,
     ) -> Result<ProtocolSession, ApiError> {
         let connection = Connection::from_address(peer_addr);
+        let client = Arc::new(Client::new("kafka"));
         let authorize_call = |path: &'static str| {
             let connection = Some(connection.clone());
             let gateway = match &login {
@@ -126,7 +128,11 @@ impl ProtocolSessions {
                     )?
                 }
             };
-            Ok::<_, ApiError>(AuthorizedCall { path, peer_addr, gateway })
+            Ok::<_, ApiError>(AuthorizedCall {
+                path,
+                peer_addr,
+                gateway: gateway.with_client(client.clone()),
+            })
         };
         let (describe_call, publish_call, read_call) =
             (authorize_call(DESCRIBE_PATH)?, authorize_call(PUBLISH_PATH)?, authorize_call(READ_PATH)?);
@@ -135,6 +141,7 @@ impl ProtocolSessions {
             group_manager: self.group_manager.clone(),
             shared: self.shared.clone(),
             connection,
+            client,
             credential: login.map(|(_, login)| login),
             describe_call,
             publish_call,
@@ -156,6 +163,7 @@ pub(super) struct Inner {
     pub group_manager: GroupManager,
     pub shared: Arc<SharedSessionState>,
     connection: Connection,
+    client: Arc<Client>,
     credential: Option<SessionCredential>,
     pub describe_call: AuthorizedCall,
     pub publish_call: AuthorizedCall,
@@ -223,6 +231,7 @@ impl ProtocolSession {
     {
         let mut request = Request::new(request);
         request.extensions_mut().insert(self.0.connection.clone());
+        request.extensions_mut().insert(self.0.client.clone());
         if let Some(login) = &self.0.credential {
             request.extensions_mut().insert(login.clone());
         }
@@ -235,6 +244,11 @@ impl ProtocolSession {
             let internal_error = || ApiError::new(Reason::Internal, format!("{path}: {}", status.message()));
             ApiError::from_status(&status).unwrap_or_else(internal_error)
         })
+    }
+
+    /// Sets the name under which the client is listed as a publisher or consumer. Only the first call has an effect.
+    pub fn set_client_id(&self, client_id: &str) {
+        self.0.client.set_id(client_id);
     }
 
     /// Checks that the session's credentials are still valid.

@@ -93,6 +93,10 @@ impl Caller for NodeCaller {
         self.session.check_credentials()
     }
 
+    fn set_client_id(&self, client_id: &str) {
+        self.session.set_client_id(client_id);
+    }
+
     fn tenant(&self) -> Result<TenantName, ApiError> {
         self.session.tenant()
     }

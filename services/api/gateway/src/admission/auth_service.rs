@@ -1,9 +1,11 @@
 //! A tower service that admits each call and then builds the inner service with a gateway scoped to the caller.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
+use http::header::USER_AGENT;
 use http::{HeaderValue, Request, Response};
 use meridian_wire::{ApiError, BOOTSTRAP_ID_KEY, Reason, is_split_brain};
 use tokio::time::Instant;
@@ -13,6 +15,7 @@ use tonic::server::NamedService;
 use tower::Service;
 
 use crate::gateway::Gateway;
+use crate::gateway::observed_clients::Client;
 use meridian_transport::connections::Connection;
 use meridian_transport::metering::grpc_timeout;
 
@@ -58,13 +61,25 @@ where
             admitted_gateway.precheck_publish_quota(request.uri().path()).map(|()| admitted_gateway)
         }) {
             Ok(gateway) => {
-                with_bootstrap_check(gateway.with_deadline(deadline), request, |gateway, request| {
+                let gateway = gateway.with_deadline(deadline).with_client(client_of(&request));
+                with_bootstrap_check(gateway, request, |gateway, request| {
                     gateway.dispatch_call(request, &self.make_service)
                 })
             }
             Err(error) => Box::pin(std::future::ready(Ok(gateway.reject_call(error)))),
         }
     }
+}
+
+/// Identifies the software that makes a call. An in-process call for another protocol has it in an extension.
+fn client_of(request: &Request<Body>) -> Arc<Client> {
+    request.extensions().get::<Arc<Client>>().cloned().unwrap_or_else(|| {
+        let client = Client::new("grpc");
+        client.set_id(
+            request.headers().get(USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default(),
+        );
+        Arc::new(client)
+    })
 }
 
 /// Detects split brain: rejects a client that earlier connected to another cluster that has the same cluster ID but was

@@ -6,6 +6,7 @@ pub(crate) mod call_context;
 pub mod caller;
 mod delivery_scheduler;
 pub(crate) mod denials;
+pub mod observed_clients;
 pub(crate) mod partition_increases;
 pub mod producer_ids;
 pub mod quota_table;
@@ -22,6 +23,7 @@ use std::time::Duration;
 use meridian_reads::context::NodeContext;
 use meridian_reads::erased_arc::ErasedArc;
 use meridian_reads::reads::Reads;
+use meridian_types::StreamId;
 use meridian_wire::ApiError;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -32,6 +34,7 @@ use self::call_context::CallContext;
 use self::caller::Caller;
 use self::delivery_scheduler::DeliveryScheduler;
 use self::denials::DenialAggregator;
+use self::observed_clients::{Client, ClientRole, Observation, ObservedClients};
 use self::partition_increases::PartitionIncreases;
 use self::producer_ids::ProducerIds;
 use self::quota_table::QuotaTable;
@@ -88,6 +91,7 @@ struct Inner {
     delivery_scheduler: DeliveryScheduler,
     partition_increases: PartitionIncreases,
     stream_counts: StreamCounts,
+    observed_clients: ObservedClients,
     used_keys: UsedApiKeys,
     denials: Mutex<DenialAggregator>,
     quota_table: QuotaTable,
@@ -102,6 +106,7 @@ pub struct Gateway {
     caller: Caller,
     call_context: Option<Arc<CallContext>>,
     deadline: Option<Instant>,
+    client: Option<Arc<Client>>,
 }
 
 impl Gateway {
@@ -126,12 +131,19 @@ impl Gateway {
             config,
             partition_increases: PartitionIncreases::default(),
             stream_counts: StreamCounts::default(),
+            observed_clients: ObservedClients::default(),
             used_keys: UsedApiKeys::default(),
             denials: Mutex::default(),
             quota_table: QuotaTable::default(),
             usage_counters: UsageCounters::default(),
         };
-        Self { shared: ErasedArc::new(inner), caller: Caller::Internal, call_context: None, deadline: None }
+        Self {
+            shared: ErasedArc::new(inner),
+            caller: Caller::Internal,
+            call_context: None,
+            deadline: None,
+            client: None,
+        }
     }
 
     pub fn reads(&self) -> &Reads {
@@ -140,7 +152,7 @@ impl Gateway {
 
     /// Returns a gateway for the node's own work, which needs no permission and is not audited.
     pub fn for_internal_caller(&self) -> Self {
-        Self { caller: Caller::Internal, call_context: None, ..self.clone() }
+        Self { caller: Caller::Internal, call_context: None, client: None, ..self.clone() }
     }
 
     /// Returns a handle that acts for `caller`.
@@ -150,6 +162,7 @@ impl Gateway {
             caller,
             call_context: self.call_context.clone(),
             deadline: self.deadline,
+            client: self.client.clone(),
         }
     }
 
@@ -165,8 +178,45 @@ impl Gateway {
         self
     }
 
+    /// Sets the software that makes the call, for [`Gateway::observe_client`].
+    pub fn with_client(mut self, client: Arc<Client>) -> Self {
+        self.client = Some(client);
+        self
+    }
+
+    /// Records that the caller uses a stream. Cheap enough to call for every batch.
+    pub fn observe_client(&self, stream: StreamId, role: ClientRole) {
+        self.record_observation(stream, role, None);
+    }
+
+    /// Like [`Gateway::observe_client`], but also takes a number of contract violations and the description of one.
+    pub(crate) fn record_observation(
+        &self,
+        stream: StreamId,
+        role: ClientRole,
+        violations: Option<(u64, &str)>,
+    ) {
+        let Some(client) = self.client.as_deref() else { return };
+        let time = self.clock().now();
+        if violations.is_some() || client.is_update_due(stream, role, time) {
+            let principal = self.principal().map_or("", |principal| principal.as_str());
+            self.observed_clients().record(&Observation {
+                stream,
+                role,
+                principal,
+                client,
+                time,
+                violations,
+            });
+        }
+    }
+
+    pub fn observed_clients(&self) -> &ObservedClients {
+        &self.shared.observed_clients
+    }
+
     /// The deadline for the current call's optional waits, if there is one.
-    pub(crate) fn call_deadline(&self) -> Option<Instant> {
+    pub fn call_deadline(&self) -> Option<Instant> {
         self.deadline
     }
 

@@ -8,6 +8,7 @@ use meridian_batch::{CompletedStep, StepTracer, TraceStep};
 use meridian_types::{Clock, Hlc, Lane, Offset, StreamId, Timestamp};
 
 use crate::gateway::Gateway;
+use crate::gateway::observed_clients::ClientRole;
 use meridian_reads::lane_read::LaneBatch;
 use meridian_transport::metrics::Metrics;
 
@@ -16,6 +17,7 @@ pub fn count_delivered(gateway: &Gateway, stream: StreamId, events: u64, bytes: 
     gateway.metrics().delivered_events.inc_by(events);
     gateway.metrics().delivered_bytes.inc_by(bytes);
     gateway.stream_counts().for_stream(stream).record_delivered(events, bytes);
+    gateway.observe_client(stream, ClientRole::Consumer);
 }
 
 /// Tracks the batches from one read of a lane until they are sent.

@@ -27,6 +27,7 @@ use self::key_scan::KeyIndex;
 use self::merge::MergeState;
 use crate::admission::resolve::stream_recreated_error;
 use crate::gateway::Gateway;
+use crate::gateway::observed_clients::ClientRole;
 use crate::gateway::quota_table::account::Throttle;
 use crate::gateway::quota_table::limit::LimitKind;
 use crate::gateway::shared_readers::StreamReaders;
@@ -207,6 +208,7 @@ async fn spawn_subscription(
     subscription.seek_start(&stream, start.from).await?;
     subscription.update_lanes(&stream);
     charge_for_read(&subscription.gateway, (stream.tenant, stream.id), 0, 1);
+    subscription.gateway.observe_client(stream.id, ClientRole::Consumer);
     // The response queue has one slot: one message waits for the connection while the next is read. A longer queue
     // would only take memory.
     let slow_reader_timeout = subscription.gateway.config().slow_reader_timeout;

@@ -17,14 +17,18 @@ const STREAM_LOAD_HALF_LIFE: Duration = Duration::from_secs(600);
 /// A stream takes over another stream's metric series only when it is this many times as busy, so that similar streams
 /// do not flap.
 const REPLACEMENT_LOAD_RATIO: f64 = 2.0;
+/// The bytes that a rejected event adds to a stream's load, so that a stream whose events are all rejected is ranked.
+const VIOLATION_LOAD_BYTES: u64 = 1024;
 
-/// Events and bytes published to and delivered from a stream.
+/// Events and bytes published to and delivered from a stream, and the events that violated its contract.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Throughput {
     pub published_events: u64,
     pub published_bytes: u64,
     pub delivered_events: u64,
     pub delivered_bytes: u64,
+    pub violations_rejected: u64,
+    pub violations_reported: u64,
 }
 
 impl AddAssign for Throughput {
@@ -33,6 +37,8 @@ impl AddAssign for Throughput {
         self.published_bytes += other.published_bytes;
         self.delivered_events += other.delivered_events;
         self.delivered_bytes += other.delivered_bytes;
+        self.violations_rejected += other.violations_rejected;
+        self.violations_reported += other.violations_reported;
     }
 }
 
@@ -63,7 +69,9 @@ impl BusiestStreams {
     ) -> Vec<StreamId> {
         let mut demoted_streams = self.decay_stream_loads(elapsed, &stream_exists);
         for (id, throughput) in throughput.iter().filter(|(id, _)| stream_exists(*id)) {
-            let load = throughput.published_bytes + throughput.delivered_bytes;
+            let load = throughput.published_bytes
+                + throughput.delivered_bytes
+                + throughput.violations_rejected * VIOLATION_LOAD_BYTES;
             self.streams.entry(*id).or_default().decayed_bytes += load as f64;
         }
         self.select_busiest(&mut demoted_streams);

@@ -29,6 +29,8 @@ pub struct StreamCounters {
     published_bytes: AtomicU64,
     delivered_events: AtomicU64,
     delivered_bytes: AtomicU64,
+    violations_rejected: AtomicU64,
+    violations_reported: AtomicU64,
 }
 
 impl StreamCounters {
@@ -44,6 +46,12 @@ impl StreamCounters {
         self.delivered_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
+    /// Counts events that violated the stream's contract.
+    pub fn record_violations(&self, events: u64, is_rejected: bool) {
+        let counter = if is_rejected { &self.violations_rejected } else { &self.violations_reported };
+        counter.fetch_add(events, Ordering::Relaxed);
+    }
+
     fn take_throughput(&self) -> Throughput {
         // Most streams are idle, so check for zero before resetting a counter. This avoids writing to the memory of
         // idle streams.
@@ -56,6 +64,8 @@ impl StreamCounters {
             published_bytes: take_count(&self.published_bytes),
             delivered_events: take_count(&self.delivered_events),
             delivered_bytes: take_count(&self.delivered_bytes),
+            violations_rejected: take_count(&self.violations_rejected),
+            violations_reported: take_count(&self.violations_reported),
         }
     }
 }
@@ -145,18 +155,26 @@ impl StreamCounts {
     }
 }
 
-fn stream_metric_families(metrics: &Metrics) -> [&Family<StreamLabel, Counter>; 4] {
+fn stream_metric_families(metrics: &Metrics) -> [&Family<StreamLabel, Counter>; 6] {
     [
         &metrics.stream_published_events,
         &metrics.stream_published_bytes,
         &metrics.stream_delivered_events,
         &metrics.stream_delivered_bytes,
+        &metrics.stream_violations_rejected,
+        &metrics.stream_violations_reported,
     ]
 }
 
 fn set_counters(metrics: &Metrics, label: &StreamLabel, sum: Throughput) {
-    let counter_values =
-        [sum.published_events, sum.published_bytes, sum.delivered_events, sum.delivered_bytes];
+    let counter_values = [
+        sum.published_events,
+        sum.published_bytes,
+        sum.delivered_events,
+        sum.delivered_bytes,
+        sum.violations_rejected,
+        sum.violations_reported,
+    ];
     for (family, sum) in stream_metric_families(metrics).into_iter().zip(counter_values) {
         family.get_or_create(label).set(sum);
     }
@@ -191,9 +209,14 @@ mod tests {
         let capacity = (MAX_COUNTER_CHUNKS * STREAMS_PER_CHUNK) as u64;
         counts.for_stream(StreamId(capacity)).record_published(1, 1);
         counts.for_stream(StreamId(capacity + 1)).record_published(1, 1);
-        let new_throughput = |published_events, published_bytes, delivered_events, delivered_bytes| {
-            Throughput { published_events, published_bytes, delivered_events, delivered_bytes }
-        };
+        let new_throughput =
+            |published_events, published_bytes, delivered_events, delivered_bytes| Throughput {
+                published_events,
+                published_bytes,
+                delivered_events,
+                delivered_bytes,
+                ..Throughput::default()
+            };
         let taken_throughput = counts.take_throughput();
         assert_eq!(
             taken_throughput,

@@ -201,6 +201,10 @@ async fn publish<C: Caller>(
         Err(error) => error,
     };
     let mut produce_error = ProduceError::new(to_kafka_error(&error), error.message);
+    if let Some(indexes) = error.metadata.get("event_indexes") {
+        produce_error.invalid_event_indexes =
+            indexes.split(',').filter_map(|index| index.parse().ok()).collect();
+    }
     if error.reason == Reason::ProducerExpired {
         // Report the partition's start offset, because the Java client needs that offset to continue under a new
         // producer epoch.
@@ -228,13 +232,20 @@ async fn log_start_offset<C: Caller>(caller: &C, stream: &Arc<StreamView>, lane:
     extents.iter().find(|extent| extent.lane == lane).map(|extent| extent.start_offset)
 }
 
+/// Lists the invalid events. The first one repeats the partition's message, which librdkafka otherwise drops.
+fn record_errors(indexes: Vec<i32>, message: &str) -> Vec<BatchIndexAndErrorMessage> {
+    let mut message = Some(message);
+    let to_record_error = |index| {
+        let message = message.take().map(|message| StrBytes::from_string(message.to_owned()));
+        BatchIndexAndErrorMessage::default().with_batch_index(index).with_batch_index_error_message(message)
+    };
+    indexes.into_iter().map(to_record_error).collect()
+}
+
 fn partition_response(
     (partition, result): (i32, Result<PublishResult, ProduceError>),
 ) -> PartitionProduceResponse {
     let response = PartitionProduceResponse::default().with_index(partition);
-    let to_record_error = |index| {
-        BatchIndexAndErrorMessage::default().with_batch_index(index).with_batch_index_error_message(None)
-    };
     match result {
         // The start offset may be stale here. That is harmless, because producers use it only from error responses,
         // where it is exact.
@@ -242,7 +253,7 @@ fn partition_response(
             response.with_base_offset(base_offset.0 as i64).with_log_start_offset(log_start_offset.0 as i64)
         }
         Err(ProduceError { error, message, log_start_offset, invalid_event_indexes }) => response
-            .with_record_errors(invalid_event_indexes.into_iter().map(to_record_error).collect())
+            .with_record_errors(record_errors(invalid_event_indexes, &message))
             .with_error_code(error.code())
             .with_error_message(Some(StrBytes::from_string(message)))
             .with_base_offset(-1)

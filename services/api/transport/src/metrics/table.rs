@@ -108,6 +108,8 @@ metrics! {
         stream_published_bytes: Family<StreamLabel, Counter>, "Bytes of acknowledged batches for each of the 100 busiest streams";
         stream_delivered_events: Family<StreamLabel, Counter>, "Events delivered to subscribers for each of the 100 busiest streams";
         stream_delivered_bytes: Family<StreamLabel, Counter>, "Bytes of batches delivered to subscribers for each of the 100 busiest streams";
+        stream_violations_rejected: Family<StreamLabel, Counter>, "Events that were rejected because they violated the contract of their stream, for each of the 100 busiest streams";
+        stream_violations_reported: Family<StreamLabel, Counter>, "Events that violated the contract of their stream and were accepted in report-only mode, for each of the 100 busiest streams";
 
         quota_limited: Family<QuotaLabel, Counter>, "Requests, batches and connections that a quota throttled or rejected on this node";
         quota_waited_seconds: Family<QuotaLabel, Counter<f64, AtomicU64>>, "Seconds that clients were throttled by a quota on this node";

@@ -1,1 +1,22 @@
 //! The schema registry's replicated state and the commands that change it.
+//!
+//! [`SchemaStore`] is part of the catalog, so it is deterministic and cheap to clone. It never parses a schema: the node
+//! that proposes a command has done that, and passes a fingerprint by which equal schemas are recognised.
+
+mod changes;
+mod error;
+mod rows;
+mod settings;
+mod store;
+mod subject;
+mod tenant;
+#[cfg(test)]
+mod tests;
+
+pub use changes::{check_registration_mode, versions_to_delete};
+pub use error::{ErrorCode, REGISTRY_CODE_DETAIL_KEY, RegistryError};
+pub use rows::{Digest, Reference, StoredSchema, Version};
+pub use settings::SettingsLevel;
+pub use store::SchemaStore;
+pub use subject::{ANY_SUBJECT, DEFAULT_CONTEXT, Subject, split_context};
+pub use tenant::TenantSchemas;

@@ -1,0 +1,161 @@
+//! Stored schemas and versions, and their protobuf forms.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use meridian_types::{TenantId, Timestamp};
+use meridian_wire::v1;
+
+use crate::error::{ErrorCode, RegistryError};
+use crate::subject::Subject;
+
+/// Approximate memory that a stored item needs besides its text. It counts towards the size limits.
+pub(crate) const ROW_OVERHEAD_BYTES: usize = 400;
+
+/// A schema's GUID or fingerprint.
+pub type Digest = [u8; 16];
+
+/// A schema with its id. All versions that have the id share one instance.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredSchema {
+    pub context: Arc<str>,
+    pub id: u32,
+    pub guid: Digest,
+    /// Equal for schemas that differ only in spelling.
+    pub fingerprint: Digest,
+    /// Never `Unspecified`.
+    pub format: v1::SchemaFormat,
+    pub text: Arc<str>,
+    pub references: Vec<Reference>,
+    pub metadata_json: String,
+    /// Revision of the version with which the schema was added. No other schema in the cluster ever has it, and the
+    /// schema's dependencies never change, so it can key a cache of parsed schemas.
+    pub revision: u64,
+}
+
+/// A schema's reference to a version.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reference {
+    pub name: String,
+    /// The subject as the client wrote it, which may be relative to the schema's context.
+    pub written_subject: String,
+    pub subject: Subject,
+    pub version: u32,
+}
+
+/// One version of a subject.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Version {
+    pub subject: Subject,
+    pub number: u32,
+    pub schema: Arc<StoredSchema>,
+    /// Whether the version is soft-deleted.
+    pub deleted: bool,
+    pub registered_at: Timestamp,
+    /// The version's position among all versions that were ever added to the cluster, starting at 1.
+    pub revision: u64,
+}
+
+impl Reference {
+    /// Parses a reference of a schema in `context`.
+    ///
+    /// # Errors
+    /// The reference's subject is invalid.
+    pub fn from_wire(context: &str, wire: v1::SchemaReference) -> Result<Self, RegistryError> {
+        let subject = Subject::parse_in(context, &wire.subject).map_err(|error| {
+            ErrorCode::InvalidSchema.error(format!("invalid reference {:?}: {error}", wire.name))
+        })?;
+        Ok(Self { name: wire.name, written_subject: wire.subject, subject, version: wire.version })
+    }
+
+    pub fn to_wire(&self) -> v1::SchemaReference {
+        v1::SchemaReference {
+            name: self.name.clone(),
+            subject: self.written_subject.clone(),
+            version: self.version,
+        }
+    }
+}
+
+impl StoredSchema {
+    pub(crate) fn from_wire(context: &str, id: u32, wire: v1::StoredSchema) -> Result<Self, RegistryError> {
+        let malformed = |field: &str| {
+            ErrorCode::InvalidSchema.error(format!("internal error: schema {id} has an invalid {field}"))
+        };
+        let format = match wire.format() {
+            v1::SchemaFormat::Unspecified => return Err(malformed("format")),
+            format => format,
+        };
+        let references = wire.references.into_iter().map(|wire| Reference::from_wire(context, wire));
+        Ok(Self {
+            context: context.into(),
+            id,
+            guid: Digest::try_from(&wire.guid[..]).map_err(|_| malformed("GUID"))?,
+            fingerprint: Digest::try_from(&wire.fingerprint[..]).map_err(|_| malformed("fingerprint"))?,
+            format,
+            text: std::str::from_utf8(&wire.text).map_err(|_| malformed("text"))?.into(),
+            references: references.collect::<Result<_, _>>()?,
+            metadata_json: wire.metadata_json,
+            revision: wire.revision,
+        })
+    }
+
+    fn to_wire(&self) -> v1::StoredSchema {
+        v1::StoredSchema {
+            format: self.format.into(),
+            text: Bytes::from_owner(Arc::<[u8]>::from(Arc::clone(&self.text))),
+            references: self.references.iter().map(Reference::to_wire).collect(),
+            metadata_json: self.metadata_json.clone(),
+            fingerprint: Bytes::copy_from_slice(&self.fingerprint),
+            guid: Bytes::copy_from_slice(&self.guid),
+            revision: self.revision,
+        }
+    }
+
+    /// Returns the schema in the form that the API uses.
+    pub fn definition(&self) -> v1::SchemaDefinition {
+        v1::SchemaDefinition { text: self.text.to_string(), ..self.definition_without_text() }
+    }
+
+    pub fn definition_without_text(&self) -> v1::SchemaDefinition {
+        v1::SchemaDefinition {
+            format: self.format.into(),
+            text: String::new(),
+            references: self.references.iter().map(Reference::to_wire).collect(),
+            metadata_json: self.metadata_json.clone(),
+        }
+    }
+
+    pub(crate) fn stored_bytes(&self) -> usize {
+        let reference_bytes = |reference: &Reference| {
+            reference.name.len() + reference.written_subject.len() + reference.subject.as_str().len()
+        };
+        let references: usize = self.references.iter().map(reference_bytes).sum();
+        ROW_OVERHEAD_BYTES + self.context.len() + self.text.len() + self.metadata_json.len() + references
+    }
+}
+
+impl Version {
+    /// Whether the version makes a registration of its schema unnecessary. An `id` or `number` of 0 accepts any.
+    pub fn satisfies(&self, id: u32, number: u32) -> bool {
+        !self.deleted && (id == 0 || id == self.schema.id) && (number == 0 || number == self.number)
+    }
+
+    pub(crate) fn to_wire(&self, tenant: TenantId, with_schema: bool) -> v1::StoredSchemaVersion {
+        v1::StoredSchemaVersion {
+            tenant_id: tenant.0,
+            subject: self.subject.to_string(),
+            version: self.number,
+            id: self.schema.id,
+            schema: with_schema.then(|| self.schema.to_wire()),
+            deleted: self.deleted,
+            registered_at_ms: self.registered_at.0,
+            revision: self.revision,
+        }
+    }
+
+    /// The size without the shared schema. Each reference adds an index entry.
+    pub(crate) fn stored_bytes(&self) -> usize {
+        ROW_OVERHEAD_BYTES * (1 + self.schema.references.len()) + self.subject.as_str().len()
+    }
+}

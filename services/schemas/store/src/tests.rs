@@ -1,0 +1,1 @@
+//! Tests of the commands, the indexes and the snapshot.

@@ -46,6 +46,9 @@ pub enum Command {
     /// Manage work queues, which deliver events individually to workers and retry failures.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Queue(queue::Command),
+    /// Manage Avro, Protobuf and JSON schemas, and the contracts that enforce them on streams.
+    #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
+    Schema(meridian_schema_cli::Command),
     /// Read a stream from disk in every region, and verify that all regions store the same bytes.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Verify(verify::Args),
@@ -179,6 +182,7 @@ impl Command {
             Self::Consume(args) => block_on(consume::run(args)),
             Self::Group(command) => block_on(group::run(command)),
             Self::Queue(command) => block_on(queue::run(command)),
+            Self::Schema(command) => block_on(meridian_schema_cli::run(command)),
             Self::Verify(args) => block_on(verify::run(args)),
             Self::Lag(args) => block_on(lag::run(args)),
             Self::Link(command) => block_on(meridian_topology::link::run(command)),
@@ -269,6 +273,13 @@ mod tests {
             "meridian queue why flights mails 3/us/17 --endpoint a:1",
             "meridian queue redrive flights mails --max 10 --endpoint a:1",
             "meridian queue work flights mails --concurrency 4 --limit 100 --endpoint a:1 -- sh -c cat",
+            "meridian schema register orders-value order.avsc --reference shop.Address=address@2 --endpoint a:1",
+            "meridian schema get --id 7 --json --endpoint a:1",
+            "meridian schema diff orders-value 1 order.avsc --exit-code --endpoint a:1",
+            "meridian schema check orders-value --json - --compatibility FULL_TRANSITIVE --endpoint a:1",
+            "meridian schema check new.proto --against old.proto --dependency money.proto=lib/money.proto",
+            "meridian schema contract orders --value-enforcement payload --report-only=false --endpoint a:1",
+            "meridian publish orders --subject orders-value --message shop.Order --endpoint a:1",
             "meridian node list --json --cluster c.json",
             "meridian node add --config node.toml",
             "meridian node add --config node.toml --endpoint a:1",

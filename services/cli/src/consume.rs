@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use meridian_connect::target::Target;
 use meridian_ingest::event_json::{EventRow, GapRow, RegionNames};
+use meridian_schema_cli::Decoder;
 use meridian_sdk::v1::Stream;
 use meridian_sdk::{
     Admin, Client, ConsumeError, ConsumedEvent, ConsumerOptions, Gap, Item, Reason, StartFrom,
@@ -70,9 +71,14 @@ pub struct Args {
     /// shard leaders. Events from other regions are included if they were already mirrored at that time.
     #[arg(long, conflicts_with = "until_caught_up")]
     until_latest: bool,
-    /// Print each event as a JSON object with partition, origin, offset, hlc, timestamp, key, value and headers.
+    /// Print each event as a JSON object with partition, origin, offset, hlc, timestamp, key, value and headers. A key
+    /// or value with a registered schema is also printed as JSON, in key_decoded or value_decoded.
     #[arg(long, visible_alias = "json")]
     with_metadata: bool,
+    /// Do not decode events. By default, a value that carries the id of a registered Avro, Protobuf or JSON schema is
+    /// printed as JSON.
+    #[arg(long)]
+    raw: bool,
     /// Exit after this many events.
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
@@ -137,7 +143,7 @@ pub async fn run(args: Args) -> Outcome {
         true => Some(client.latest(&args.stream).await?.cursor),
         false => None,
     };
-    let mut printer = EventPrinter::new(client.clone(), args.with_metadata).await?;
+    let mut printer = EventPrinter::new(client.clone(), &args).await?;
     let signals = Signals::listen()?;
     let stalled_transactions = consumer.stalled_transactions();
     let read_future = Box::pin(read_and_print(
@@ -321,6 +327,8 @@ impl EndOffsets {
 struct EventPrinter {
     client: Client,
     with_metadata: bool,
+    /// `None` with `--raw`.
+    decoder: Option<Decoder>,
     /// Region names, fetched only when they need to be printed.
     region_names: RegionNames,
     out: BufWriter<StdoutLock<'static>>,
@@ -331,17 +339,18 @@ struct EventPrinter {
 }
 
 impl EventPrinter {
-    async fn new(client: Client, with_metadata: bool) -> Result<Self, Failure> {
+    async fn new(client: Client, args: &Args) -> Result<Self, Failure> {
         let out = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, io::stdout().lock());
         let mut printer = Self {
+            decoder: (!args.raw).then(|| Decoder::new(client.admin(), &args.stream)),
             client,
-            with_metadata,
+            with_metadata: args.with_metadata,
             region_names: RegionNames::new(),
             out,
             written_cursor: None,
             write_failed: false,
         };
-        if with_metadata {
+        if args.with_metadata {
             printer.refresh_regions().await?;
         }
         Ok(printer)
@@ -370,8 +379,15 @@ impl EventPrinter {
             self.resolve_region(event.lane.origin.region).await?;
             let mut row = EventRow::new(event, &self.region_names);
             row.may_be_repeated = may_be_repeated;
+            if let Some(decoder) = &mut self.decoder {
+                row.decoded = decoder.fields(event).await?;
+            }
             serde_json::to_writer(&mut self.out, &row)
                 .map_err(|error| output::write_failure(error.into()))?;
+        } else if let Some(decoder) = &mut self.decoder
+            && let Some(json) = decoder.value(event).await?
+        {
+            self.out.write_all(json.as_bytes()).map_err(output::write_failure)?;
         } else {
             self.out.write_all(event.value.as_deref().unwrap_or_default()).map_err(output::write_failure)?;
         }

@@ -24,6 +24,14 @@ pub fn streams() -> Vec<CompletionCandidate> {
     names.into_iter().map(CompletionCandidate::new).collect()
 }
 
+pub fn subject_candidates() -> Vec<CompletionCandidate> {
+    let names =
+        query_cluster(
+            |_, client| async move { Ok(meridian_schema_cli::subject_names(&client.admin()).await?) },
+        );
+    names.into_iter().map(CompletionCandidate::new).collect()
+}
+
 /// Returns the consumer groups, limited to one stream if the command line already names it.
 pub fn group_candidates() -> Vec<CompletionCandidate> {
     matching_groups(|_| true)

@@ -12,7 +12,7 @@ use meridian_terminal::output;
 use self::candidates::{
     budget_candidates, context_names, group_candidates, invoice_candidates, nodes, organisation_candidates,
     permission_candidates, principal_candidates, queue_candidates, rate_card_candidates, regions,
-    role_candidates, streams, tenant_candidates,
+    role_candidates, streams, subject_candidates, tenant_candidates,
 };
 
 const PROGRAM_NAME: &str = "meridian";
@@ -111,6 +111,7 @@ fn with_completion_candidates(command: Command) -> Command {
             "PERMISSION" => arg.add(ArgValueCandidates::new(permission_candidates)),
             _ if new_name_arg.as_ref() == Some(arg.get_id()) => arg,
             "STREAM" => arg.add(ArgValueCandidates::new(streams)),
+            "SUBJECT" => arg.add(ArgValueCandidates::new(subject_candidates)),
             "GROUP" => arg.add(ArgValueCandidates::new(group_candidates)),
             "QUEUE" => arg.add(ArgValueCandidates::new(queue_candidates)),
             "REGION" => arg.add(ArgValueCandidates::new(regions)),

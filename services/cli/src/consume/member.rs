@@ -45,7 +45,7 @@ pub async fn run(args: &Args, group: &str) -> Outcome {
         }
         false => None,
     };
-    let mut printer = EventPrinter::new(client.clone(), args.with_metadata).await?;
+    let mut printer = EventPrinter::new(client.clone(), args).await?;
     let signals = Signals::listen()?;
     let join_result = client.group_consumer(&args.stream, group, options).await;
     let mut consumer = suggest::with_stream_suggestions(&client.admin(), &args.stream, join_result).await?;

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use meridian_connect::target::Target;
 use meridian_ingest::{FieldNames, Input, InputError, InputEvent, InputFormat, ReadOptions};
+use meridian_schema_cli::{EncodeArgs, Encoder};
 use meridian_sdk::{Client, Codec, Header, PublishError, Publisher, PublisherOptions, Reason, Trace};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
@@ -91,6 +92,8 @@ pub struct Args {
     /// Print the summary as JSON to stdout.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    encoding: Box<EncodeArgs>,
     #[command(flatten)]
     target: Target,
 }
@@ -201,12 +204,12 @@ pub async fn run(args: Args) -> Outcome {
         ..PublisherOptions::default()
     };
     let signals = Signals::listen()?;
-    let publisher = match open_publisher(&client, &args, options, &signals).await? {
-        Ok(publisher) => match args.regions {
-            Some(regions) => publisher.in_regions(regions, args.regions_within),
-            None => publisher,
-        },
-        Err(exit) => return Ok(exit),
+    let (publisher, encoder) = tokio::select! {
+        result = Box::pin(open_publisher(&client, &args, options)) => result.map_err(add_timeout_advice)?,
+        exit = signals.wait() => {
+            eprintln!("meridian: interrupted before any event was sent");
+            return Ok(exit);
+        }
     };
 
     let started_at = Instant::now();
@@ -217,6 +220,7 @@ pub async fn run(args: Args) -> Outcome {
     let stats_task = tokio::spawn(record_deliveries(deliveries, Arc::clone(&stats)));
     let has_metadata = Arc::clone(&input.has_metadata);
     let event_chunk_rx = input.spawn_reader(args.read_options(publisher.event_bytes()));
+    let event_chunk_rx = encoder.spawn(event_chunk_rx, Arc::clone(&has_metadata));
     let keyless_count = AtomicU64::new(0);
     let send_outcome = {
         let send_future = send_all(
@@ -255,24 +259,19 @@ pub async fn run(args: Args) -> Outcome {
     print_summary(&args, &name, &stats.lock(), started_at.elapsed(), send_outcome)
 }
 
-/// Opens a publisher for the stream. Returns the exit code instead if a signal arrives first.
+/// Opens a publisher for the stream, and fetches the schemas with which events are encoded.
 async fn open_publisher(
     client: &Client,
     args: &Args,
     options: PublisherOptions,
-    signals: &Signals,
-) -> Result<Result<Publisher, Exit>, Failure> {
-    let open_future = client.publisher(&args.stream, options);
-    tokio::select! {
-        publisher = open_future => {
-            let publisher = suggest::with_stream_suggestions(&client.admin(), &args.stream, publisher).await;
-            publisher.map(Ok).map_err(add_timeout_advice)
-        }
-        exit = signals.wait() => {
-            eprintln!("meridian: interrupted before any event was sent");
-            Ok(Err(exit))
-        }
+) -> Result<(Publisher, Encoder), Failure> {
+    let admin = client.admin();
+    let result = client.publisher(&args.stream, options).await;
+    let mut publisher = suggest::with_stream_suggestions(&admin, &args.stream, result).await?;
+    if let Some(regions) = args.regions {
+        publisher = publisher.in_regions(regions, args.regions_within);
     }
+    Ok((publisher, Encoder::new(&admin, &args.stream, &args.encoding, args.text).await?))
 }
 
 /// Adds advice to a timeout failure: to raise the quota if throttling caused the timeout, and otherwise to try another

@@ -13,7 +13,8 @@ use bytes::Bytes;
 use clap::Args;
 use futures::future::join_all;
 use meridian_ingest::event_json::{EventRow, RegionNames};
-use meridian_sdk::{Job, JobError, QueueWorker, SdkError, Stopper, WorkerOptions};
+use meridian_schema_cli::Decoder;
+use meridian_sdk::{ConsumedEvent, Job, JobError, QueueWorker, SdkError, Stopper, WorkerOptions};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
 use meridian_terminal::{human, suggest};
@@ -50,6 +51,10 @@ pub struct WorkArgs {
     /// Pass each event to the command with its metadata, in the format of `consume --with-metadata`.
     #[arg(long)]
     with_metadata: bool,
+    /// Decode events that have a registered schema to JSON, as `consume` does. By default, the command receives the stored
+    /// bytes.
+    #[arg(long)]
+    decode: bool,
     /// Command to run for each event. The event is passed on standard input, and the attempt number (starting at 1) in
     /// MERIDIAN_TRY. Exit code 0 acknowledges the event. Exit code 65 sends the event to the dead-letter queue. Any
     /// other code causes a retry. The last line on standard error is recorded as the failure reason.
@@ -61,6 +66,8 @@ pub struct WorkArgs {
 struct CommandRunner {
     command: Vec<OsString>,
     with_metadata: bool,
+    /// `None` without `--decode`.
+    decoder: Option<tokio::sync::Mutex<Decoder>>,
     regions: RegionNames,
     /// Stops all workers when cancelled.
     shutdown_token: CancellationToken,
@@ -110,6 +117,7 @@ pub async fn work(args: WorkArgs) -> Outcome {
     let runner = Arc::new(CommandRunner {
         command: args.command,
         with_metadata: args.with_metadata,
+        decoder: args.decode.then(|| Decoder::new(admin.clone(), stream).into()),
         regions: region_names(&admin).await?,
         shutdown_token,
         remaining_events: args.limit.map(|limit| Mutex::new(limit - worker_count)),
@@ -178,14 +186,27 @@ impl CommandRunner {
         has_remaining
     }
 
+    /// Returns the standard input of the command for an event.
+    async fn command_input(&self, event: &ConsumedEvent) -> Result<Bytes, JobError> {
+        let retry = |failure: Failure| JobError::retry(failure.message);
+        if !self.with_metadata {
+            let json = match &self.decoder {
+                Some(decoder) => decoder.lock().await.value(event).await.map_err(retry)?,
+                None => None,
+            };
+            return Ok(json.map(Bytes::from).or_else(|| event.value.clone()).unwrap_or_default());
+        }
+        let mut row = EventRow::new(event, &self.regions);
+        if let Some(decoder) = &self.decoder {
+            row.decoded = decoder.lock().await.fields(event).await.map_err(retry)?;
+        }
+        let mut json_line = serde_json::to_vec(&row)?;
+        json_line.push(b'\n');
+        Ok(Bytes::from(json_line))
+    }
+
     async fn handle(&self, job: Job) -> Result<(), JobError> {
-        let input = if self.with_metadata {
-            let mut json_line = serde_json::to_vec(&EventRow::new(&job, &self.regions))?;
-            json_line.push(b'\n');
-            Bytes::from(json_line)
-        } else {
-            job.value.clone().unwrap_or_default()
-        };
+        let input = self.command_input(&job).await?;
         let output = match run_command(&self.command, input, job.tries).await {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => {
                 let reason = format!("cannot run {}: {error}", self.command[0].display());

@@ -36,11 +36,27 @@ pub struct EventRow<'a> {
     key: JsonEventKey<'a>,
     #[serde(flatten)]
     value: Value<'a>,
+    #[serde(flatten)]
+    pub decoded: DecodedFields,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     headers: Vec<HeaderRow<'a>>,
     /// Set when consuming in a group, if another member may already have processed the event.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub may_be_repeated: bool,
+}
+
+/// A key and a value as decoded with their registered schemas. They are printed in addition to the stored bytes, so that a
+/// row can be republished unchanged.
+#[derive(Default, Serialize)]
+pub struct DecodedFields {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_schema_id: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_decoded: Option<Box<RawValue>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value_schema_id: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value_decoded: Option<Box<RawValue>>,
 }
 
 #[derive(Serialize)]
@@ -108,6 +124,7 @@ impl<'a> EventRow<'a> {
             timestamp: event.timestamp.0,
             key: text_or_base64(event.key.as_deref(), JsonEventKey::Text, JsonEventKey::Base64),
             value: text_or_base64(event.value.as_deref(), Value::Text, Value::Base64),
+            decoded: DecodedFields::default(),
             headers: headers.collect(),
             may_be_repeated: false,
         }
@@ -127,7 +144,8 @@ impl<'a> GapRow<'a> {
     }
 }
 
-/// An event in JSON input. Position fields such as `partition` and `offset` are accepted but ignored.
+/// An event in JSON input. Position fields such as `partition` and `offset`, and the [`DecodedFields`], are accepted but
+/// ignored.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct InputRow<'a> {
@@ -144,6 +162,10 @@ struct InputRow<'a> {
     #[serde(borrow, deserialize_with = "deserialize_raw_json")]
     value: Option<&'a RawValue>,
     value_base64: Option<String>,
+    key_schema_id: Option<IgnoredAny>,
+    key_decoded: Option<IgnoredAny>,
+    value_schema_id: Option<IgnoredAny>,
+    value_decoded: Option<IgnoredAny>,
     #[serde(borrow)]
     headers: Vec<InputHeader<'a>>,
     may_be_repeated: Option<IgnoredAny>,
@@ -278,6 +300,19 @@ mod tests {
             to_json(&event),
             r#"{"partition":2,"origin":"ap","incarnation":2,"offset":4,"hlc":"5.6","timestamp":7,"key_base64":"/w==","value":null,"headers":[{"name":"h","value":"v"}]}"#
         );
+    }
+
+    #[test]
+    fn republishes_stored_bytes_instead_of_decoded_fields() {
+        let event = consumed_event(None, Some(b"\0\0\0\0\x09\xff"), vec![]);
+        let regions = RegionNames::new();
+        let mut row = EventRow::new(&event, &regions);
+        row.decoded.value_schema_id = Some(9);
+        row.decoded.value_decoded = RawValue::from_string(r#"{"a":1}"#.to_owned()).ok();
+        let row = serde_json::to_string(&row).unwrap();
+        assert!(row.ends_with(r#""value_schema_id":9,"value_decoded":{"a":1}}"#), "{row}");
+        assert!(is_metadata_row(row.as_bytes()));
+        assert_eq!(parse(row.as_bytes()).unwrap().unwrap().value, event.value);
     }
 
     #[test]

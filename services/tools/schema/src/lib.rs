@@ -1,1 +1,21 @@
-//! The commands for schemas and stream contracts.
+//! Implements `meridian schema`, and the conversion between JSON and schema-encoded events for `meridian publish` and
+//! `meridian consume`.
+
+mod check;
+mod command;
+mod config;
+mod connection;
+mod contract;
+mod decode;
+mod diff;
+mod encode;
+mod event_part;
+mod file;
+mod registry;
+mod values;
+mod versions;
+
+pub use command::{Command, run};
+pub use decode::Decoder;
+pub use encode::{EncodeArgs, Encoder};
+pub use registry::subject_names;

@@ -1,0 +1,263 @@
+//! Implements `meridian schema check`, which compares a schema with a subject's versions or with other files.
+
+use std::path::{Path, PathBuf};
+
+use meridian_schema::{JsonPolicy, Schema};
+use meridian_sdk::v1;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::{human, output};
+use serde_json::{Value, json};
+
+use crate::connection::ConnectionArgs;
+use crate::file::{FileArgs, SchemaFile, read_text};
+use crate::registry::{suggest_subjects, to_failure, with_subject_suggestions};
+use crate::values::{Compatibility, CompatibilityPolicy, parse_version};
+
+pub const USAGE: &str = "meridian schema check [OPTIONS] <SUBJECT> <FILE>
+       meridian schema check [OPTIONS] <FILE> --against <FILE>";
+
+pub const EXIT_CODES_HELP: &str = "\
+Exit codes:
+  0    the schema is compatible, or the subject has no versions yet
+  1    the schema is incompatible
+  2    the schema is invalid, a file cannot be read, or usage error
+  3    the server rejected the request: credentials or permissions are missing, or --version does not exist
+  4    no node responded in time";
+
+/// Arguments for `schema check`.
+#[derive(Debug, clap::Args)]
+pub struct CheckArgs {
+    /// Name of the subject. Omit it with `--against`.
+    subject: String,
+    /// Avro, Protobuf or JSON Schema file, or - for standard input.
+    #[arg(required_unless_present = "against", conflicts_with = "against")]
+    file: Option<PathBuf>,
+    #[command(flatten)]
+    file_options: FileArgs,
+    /// Check against only this version: a number, or `latest`. Fails if the version does not exist. Default: the versions
+    /// that `schema register` would check.
+    #[arg(long, value_name = "NUMBER", value_parser = parse_version)]
+    version: Option<u32>,
+    /// Compatibility mode to apply; see `schema config`. Default: the subject's mode, or `backward` with `--against`.
+    #[arg(long, value_name = "MODE", value_enum, ignore_case = true)]
+    compatibility: Option<Compatibility>,
+    /// Check against this earlier schema instead of a subject. Does not need a cluster. For a transitive mode, repeat the
+    /// option from the oldest schema to the newest.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["version", "reference"])]
+    against: Vec<PathBuf>,
+    /// With `--against`: a file that the schemas use, under the name by which they refer to it. Can be repeated; list each
+    /// file after the files that it uses.
+    #[arg(long, value_name = "NAME=FILE", requires = "against", conflicts_with = "file", value_parser = parse_dependency)]
+    dependency: Vec<(String, PathBuf)>,
+    /// With `--against`: how JSON Schemas are compared; see `schema config`. Default: `strict`.
+    #[arg(
+        long,
+        value_name = "POLICY",
+        value_enum,
+        ignore_case = true,
+        requires = "against",
+        conflicts_with = "file"
+    )]
+    compatibility_policy: Option<CompatibilityPolicy>,
+    /// Print the result as JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+fn parse_dependency(text: &str) -> Result<(String, PathBuf), String> {
+    let (name, file) =
+        text.rsplit_once('=').ok_or("expected NAME=FILE, such as shop.Address=address.avsc")?;
+    Ok((name.to_owned(), file.into()))
+}
+
+/// The result of a check.
+struct Report {
+    file: String,
+    /// The subject or the files that the schema was compared with.
+    baseline: String,
+    compatibility: Compatibility,
+    /// For a check against files, `version` is the position of the file, counted from 1.
+    incompatibilities: Vec<v1::SchemaIncompatibility>,
+}
+
+pub async fn run(args: CheckArgs) -> Outcome {
+    let report = match &args.file {
+        Some(file) => check_against_subject(&args, file).await?,
+        // With `--against`, the only positional argument is the file.
+        None => check_against_files(&args, Path::new(&args.subject))?,
+    };
+    let exit_code = if report.incompatibilities.is_empty() { Exit::Ok } else { Exit::CheckFailed };
+    let printed =
+        if args.json { output::print_json(&report.to_json()) } else { output::print_text(&report.to_text()) };
+    match printed {
+        // A closed pipe must not turn an incompatible schema into a success.
+        Err(failure) if failure.exit_code != Exit::Ok => Err(failure),
+        _ => Ok(exit_code),
+    }
+}
+
+async fn check_against_subject(args: &CheckArgs, path: &Path) -> Result<Report, Failure> {
+    let subject = &args.subject;
+    let file = SchemaFile::read(path, &args.file_options)?;
+    file.validate_if_standalone()?;
+    let admin = args.connection.admin()?;
+    let request = v1::CheckSchemaRequest {
+        subject: subject.clone(),
+        schema: Some(file.definition),
+        version: args.version,
+        compatibility: args.compatibility.map_or(0, Compatibility::to_api),
+        ..Default::default()
+    };
+    let response = with_subject_suggestions(&admin, subject, admin.check_schema(request).await).await?;
+    let request = v1::ListSchemaVersionsRequest {
+        subject: subject.clone(),
+        latest_only: true,
+        omit_text: true,
+        ..Default::default()
+    };
+    if admin.list_schema_versions(request).await.map_err(to_failure)?.is_empty() {
+        eprintln!(
+            "meridian: subject {subject:?} has no versions{}, so any valid schema is compatible; add --version latest \
+             to fail instead",
+            suggest_subjects(&admin, subject).await
+        );
+    }
+    Ok(Report {
+        file: file.name,
+        baseline: format!("subject {}", human::escape_control_chars(subject)),
+        compatibility: Compatibility::from_api(response.compatibility).unwrap_or(Compatibility::Backward),
+        incompatibilities: response.incompatibilities,
+    })
+}
+
+fn check_against_files(args: &CheckArgs, path: &Path) -> Result<Report, Failure> {
+    let mut dependencies = Vec::new();
+    for (name, file) in &args.dependency {
+        dependencies.push(v1::SchemaDependency { name: name.clone(), text: read_text(file)? });
+    }
+    let file = SchemaFile::read(path, &args.file_options)?;
+    let schema = file.parse(&dependencies)?;
+    let mut earlier_schemas = Vec::new();
+    for path in &args.against {
+        let earlier = SchemaFile::read(path, &args.file_options)?;
+        earlier_schemas.push((earlier.name.clone(), earlier.parse(&dependencies)?));
+    }
+    let compatibility = args.compatibility.unwrap_or(Compatibility::Backward);
+    let policy = match args.compatibility_policy {
+        Some(CompatibilityPolicy::Lenient) => JsonPolicy::Lenient,
+        Some(CompatibilityPolicy::Strict) | None => JsonPolicy::Strict,
+    };
+    let checked_schemas = &earlier_schemas[first_checked_index(compatibility, earlier_schemas.len())..];
+    let names: Vec<&str> = checked_schemas.iter().map(|(name, _)| name.as_str()).collect();
+    Ok(Report {
+        file: file.name,
+        baseline: names.join(", "),
+        compatibility,
+        incompatibilities: compare(&schema, &earlier_schemas, compatibility, policy),
+    })
+}
+
+/// Returns the index of the oldest of `count` schemas that a mode checks.
+fn first_checked_index(compatibility: Compatibility, count: usize) -> usize {
+    use Compatibility::{BackwardTransitive, ForwardTransitive, FullTransitive};
+    match compatibility {
+        BackwardTransitive | ForwardTransitive | FullTransitive => 0,
+        _ => count.saturating_sub(1),
+    }
+}
+
+/// Compares a schema with named earlier schemas, which are ordered from oldest to newest.
+fn compare(
+    schema: &Schema,
+    earlier_schemas: &[(String, Schema)],
+    compatibility: Compatibility,
+    policy: JsonPolicy,
+) -> Vec<v1::SchemaIncompatibility> {
+    let directions: &[bool] = match compatibility {
+        Compatibility::None => &[],
+        Compatibility::Backward | Compatibility::BackwardTransitive => &[true],
+        Compatibility::Forward | Compatibility::ForwardTransitive => &[false],
+        Compatibility::Full | Compatibility::FullTransitive => &[true, false],
+    };
+    let mut incompatibilities = Vec::new();
+    let skipped_count = first_checked_index(compatibility, earlier_schemas.len());
+    for (version, (name, earlier)) in (1..).zip(earlier_schemas).skip(skipped_count) {
+        for &backward in directions {
+            let (reader, writer, problem) = match backward {
+                true => (
+                    schema,
+                    earlier,
+                    format!("the new schema (reader) cannot read events of {name} (writer)"),
+                ),
+                false => (
+                    earlier,
+                    schema,
+                    format!("{name} (reader) cannot read events of the new schema (writer)"),
+                ),
+            };
+            for found in reader.incompatibilities_with_writer(writer, policy) {
+                let message = format!("{problem}: {found}");
+                let (path, rule) = (found.path, found.rule.to_owned());
+                incompatibilities.push(v1::SchemaIncompatibility { version, backward, path, rule, message });
+            }
+        }
+    }
+    incompatibilities
+}
+
+impl Report {
+    fn to_text(&self) -> String {
+        let Self { file, baseline, compatibility, incompatibilities } = self;
+        let verdict = if incompatibilities.is_empty() { "compatible" } else { "incompatible" };
+        let mut text = format!("{file} is {verdict} with {baseline} (compatibility: {compatibility})\n");
+        for incompatibility in incompatibilities {
+            text += &format!("  {}\n", human::escape_control_chars(&incompatibility.message));
+        }
+        text
+    }
+
+    fn to_json(&self) -> Value {
+        let to_json = |found: &v1::SchemaIncompatibility| {
+            let direction = if found.backward { "backward" } else { "forward" };
+            json!({
+                "version": found.version,
+                "direction": direction,
+                "path": found.path,
+                "rule": found.rule,
+                "message": found.message,
+            })
+        };
+        json!({
+            "compatible": self.incompatibilities.is_empty(),
+            "compatibility": self.compatibility.to_string(),
+            "incompatibilities": self.incompatibilities.iter().map(to_json).collect::<Value>(),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_schema::Format;
+
+    use super::*;
+
+    #[test]
+    fn mode_selects_directions_and_versions() {
+        let parse = |text| Schema::parse(Format::Avro, text, &[]).unwrap();
+        // A long reads an int, and a double reads a long. Neither works in the other direction.
+        let earlier_schemas =
+            [("old".to_owned(), parse(r#""double""#)), ("new".to_owned(), parse(r#""int""#))];
+        let failures = |compatibility| -> Vec<(u32, bool)> {
+            let found = compare(&parse(r#""long""#), &earlier_schemas, compatibility, JsonPolicy::Strict);
+            found.iter().map(|found| (found.version, found.backward)).collect()
+        };
+        assert!(failures(Compatibility::None).is_empty() && failures(Compatibility::Backward).is_empty());
+        assert_eq!(failures(Compatibility::BackwardTransitive), [(1, true)]);
+        assert_eq!(failures(Compatibility::Forward), [(2, false)]);
+        assert_eq!(failures(Compatibility::ForwardTransitive), [(2, false)]);
+        assert_eq!(failures(Compatibility::Full), [(2, false)]);
+        assert_eq!(failures(Compatibility::FullTransitive), [(1, true), (2, false)]);
+    }
+}

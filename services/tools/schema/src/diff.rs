@@ -1,0 +1,129 @@
+//! Implements `meridian schema diff`, which compares the formatted text of two schemas.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use meridian_sdk::{Admin, v1};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output;
+use serde_json::json;
+use similar::TextDiff;
+
+use crate::connection::ConnectionArgs;
+use crate::file::{FileArgs, SchemaFile};
+use crate::registry::{
+    LATEST_VERSION, RegisteredSchema, fetch_dependencies, to_failure, with_subject_suggestions,
+};
+use crate::values::parse_version;
+
+/// Time after which the search for the shortest diff settles for a longer one.
+const DIFF_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Arguments for `schema diff`.
+#[derive(Debug, clap::Args)]
+pub struct DiffArgs {
+    /// Name of the subject.
+    subject: String,
+    /// Version number to compare from. Default: the version before the latest. If you give only a file, it is compared with
+    /// the latest version.
+    #[arg(value_parser = parse_operand)]
+    old: Option<Operand>,
+    /// Version number or file to compare to, or - for standard input. Default: the latest version.
+    #[arg(value_parser = parse_operand)]
+    new: Option<Operand>,
+    #[command(flatten)]
+    file_options: FileArgs,
+    /// Exit with code 1 if the schemas differ.
+    #[arg(long)]
+    exit_code: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+/// One side of a comparison.
+#[derive(Clone, Debug)]
+enum Operand {
+    Version(u32),
+    File(PathBuf),
+}
+
+fn parse_operand(text: &str) -> Result<Operand, String> {
+    if text == "latest" || text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return parse_version(text).map(Operand::Version);
+    }
+    Ok(Operand::File(text.into()))
+}
+
+pub async fn run(args: DiffArgs) -> Outcome {
+    let (admin, subject) = (args.connection.admin()?, &args.subject);
+    let (old_version, new) = match (args.old, args.new) {
+        (Some(Operand::Version(old)), new) => (old, new.unwrap_or(Operand::Version(LATEST_VERSION))),
+        (Some(file), None) => (LATEST_VERSION, file),
+        (Some(_), Some(_)) => {
+            return Err(Failure::bad_input(
+                "only the last argument can be a file; put the version number first",
+            ));
+        }
+        (None, _) => (previous_version(&admin, subject).await?, Operand::Version(LATEST_VERSION)),
+    };
+    let old = fetch(&admin, subject, old_version).await?;
+    let mut old_text = lines(&old.parse()?.pretty());
+    let (new_name, new_text) = match new {
+        Operand::Version(version) => {
+            let new = fetch(&admin, subject, version).await?;
+            old_text += &reference_lines(&old);
+            (new.name(), lines(&new.parse()?.pretty()) + &reference_lines(&new))
+        }
+        Operand::File(path) => {
+            let file = SchemaFile::read(&path, &args.file_options)?;
+            let references = &args.file_options.reference;
+            let schema = match file.parse(&fetch_dependencies(&admin, references).await?) {
+                // Without `--reference`, assume that the file has the references of the version.
+                Err(_) if references.is_empty() => file.parse(&old.dependencies)?,
+                result => result?,
+            };
+            (file.name, lines(&schema.pretty()))
+        }
+    };
+    let old_name = old.name();
+    let changes = TextDiff::configure().timeout(DIFF_TIMEOUT).diff_lines(&old_text, &new_text);
+    let diff = changes.unified_diff().header(&old_name, &new_name).to_string();
+    let is_changed = old_text != new_text;
+    if args.json {
+        output::print_json(
+            &json!({ "old": old_name, "new": new_name, "changed": is_changed, "diff": diff }),
+        )?;
+    } else if is_changed {
+        output::file(diff.as_bytes())?;
+    } else {
+        eprintln!("no differences between {old_name} and {new_name}");
+    }
+    Ok(if is_changed && args.exit_code { Exit::CheckFailed } else { Exit::Ok })
+}
+
+async fn fetch(admin: &Admin, subject: &str, version: u32) -> Result<RegisteredSchema, Failure> {
+    with_subject_suggestions(admin, subject, RegisteredSchema::fetch(admin, subject, version).await).await
+}
+
+/// Returns the version before the latest, or the latest if the subject has no other.
+async fn previous_version(admin: &Admin, subject: &str) -> Result<u32, Failure> {
+    let request =
+        v1::ListSchemaVersionsRequest { subject: subject.to_owned(), omit_text: true, ..Default::default() };
+    let versions = admin.list_schema_versions(request).await.map_err(to_failure)?;
+    Ok(versions.iter().rev().nth(1).map_or(LATEST_VERSION, |previous| previous.version))
+}
+
+/// Ends `text` with exactly one line break.
+fn lines(text: &str) -> String {
+    format!("{}\n", text.trim_end())
+}
+
+/// Lists the references of a version, because two versions may differ only in them.
+fn reference_lines(schema: &RegisteredSchema) -> String {
+    let to_line =
+        |v1::SchemaReference { name, subject, version }| format!("reference {name}={subject}@{version}\n");
+    schema.definition().references.into_iter().map(to_line).collect()
+}

@@ -1,0 +1,293 @@
+//! Encodes the JSON input of `meridian publish` with registered schemas.
+//!
+//! A key or value that already carries a schema id is never changed, so the output of `consume --with-metadata` is
+//! republished byte for byte.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use meridian_ingest::{InputError, InputEvent};
+use meridian_schema::framing::{Payload, with_id_prefix};
+use meridian_schema::{Format, Schema, Violation};
+use meridian_sdk::{Admin, Event, v1};
+use meridian_terminal::exit::Failure;
+use meridian_terminal::human;
+use serde_json::Value;
+use serde_json::value::RawValue;
+use tokio::sync::mpsc;
+
+use crate::event_part::{ANY_SUBJECT, EventPart, contract_or_default};
+use crate::registry::{LATEST_VERSION, RegisteredSchema, with_subject_suggestions};
+use crate::values::{Enforcement, parse_version};
+
+const HEADING: &str = "Schema options";
+
+type ChunkReceiver = mpsc::Receiver<Result<Vec<InputEvent>, InputError>>;
+
+/// The options of `meridian publish` that select schemas.
+#[derive(Debug, clap::Args)]
+pub struct EncodeArgs {
+    /// Encode each value with a schema of this subject, and prefix it with the schema's id. Default: the stream's subject if
+    /// the stream enforces one, and otherwise no encoding.
+    #[arg(long, visible_alias = "value-subject", value_name = "SUBJECT", help_heading = HEADING)]
+    subject: Option<String>,
+    /// Encode each value with this version of the subject. Default: the latest version.
+    #[arg(long, value_name = "NUMBER", value_parser = parse_version, help_heading = HEADING)]
+    schema_version: Option<u32>,
+    /// Protobuf message of the values. Default: the first message of the schema.
+    #[arg(long, value_name = "NAME", help_heading = HEADING)]
+    message: Option<String>,
+    /// Like `--subject`, for keys.
+    #[arg(long, value_name = "SUBJECT", help_heading = HEADING)]
+    key_subject: Option<String>,
+    /// Like `--schema-version`, for keys.
+    #[arg(long, value_name = "NUMBER", value_parser = parse_version, help_heading = HEADING)]
+    key_schema_version: Option<u32>,
+    /// Like `--message`, for keys.
+    #[arg(long, value_name = "NAME", help_heading = HEADING)]
+    key_message: Option<String>,
+    /// Do not encode keys or values, even if the stream enforces a schema.
+    #[arg(long, help_heading = HEADING, conflicts_with_all = [
+        "subject", "schema_version", "message", "key_subject", "key_schema_version", "key_message",
+    ])]
+    raw: bool,
+}
+
+/// Encodes the keys and values of events.
+pub struct Encoder {
+    key: Option<PartEncoder>,
+    value: Option<PartEncoder>,
+    /// Whether the input consists of plain text lines.
+    is_text_input: bool,
+}
+
+/// Encodes either keys or values.
+struct PartEncoder {
+    part: EventPart,
+    /// The subject and version, for messages.
+    name: String,
+    /// `None` if the stream accepts plain JSON, which is then only validated.
+    id: Option<u32>,
+    schema: Schema,
+    message: Option<String>,
+}
+
+impl Encoder {
+    /// Fetches the schemas that the options or the stream's contract select. The contract does not apply to plain text
+    /// input.
+    pub async fn new(
+        admin: &Admin,
+        stream: &str,
+        args: &EncodeArgs,
+        is_text_input: bool,
+    ) -> Result<Self, Failure> {
+        if args.raw {
+            return Ok(Self { key: None, value: None, is_text_input });
+        }
+        let mut contract = contract_or_default(admin, stream).await?;
+        // Report-only mode must not change what existing scripts publish.
+        if contract.report_only || is_text_input {
+            (contract.key_enforcement, contract.value_enforcement) = (0, 0);
+        }
+        let key = Box::pin(PartEncoder::new(admin, stream, &contract, args, EventPart::Key)).await?;
+        let value = Box::pin(PartEncoder::new(admin, stream, &contract, args, EventPart::Value)).await?;
+        Ok(Self { key, value, is_text_input })
+    }
+
+    /// Encodes the events of `input` on a new thread, up to the first invalid one. `has_metadata` tells whether the input
+    /// consists of rows with metadata.
+    pub fn spawn(self, mut input: ChunkReceiver, has_metadata: Arc<AtomicBool>) -> ChunkReceiver {
+        if self.key.is_none() && self.value.is_none() {
+            return input;
+        }
+        let (sender, receiver) = mpsc::channel(1);
+        std::thread::spawn(move || {
+            while let Some(chunk) = input.blocking_recv() {
+                let (events, error) = match chunk {
+                    Ok(events) => self.encode_chunk(events, has_metadata.load(Ordering::Relaxed)),
+                    Err(error) => (Vec::new(), Some(error)),
+                };
+                if sender.blocking_send(Ok(events)).is_err() {
+                    return;
+                }
+                if let Some(error) = error {
+                    let _ = sender.blocking_send(Err(error));
+                    return;
+                }
+            }
+        });
+        receiver
+    }
+
+    /// Returns the encoded events before the first invalid one, and the error of that event.
+    fn encode_chunk(
+        &self,
+        mut events: Vec<InputEvent>,
+        has_metadata: bool,
+    ) -> (Vec<InputEvent>, Option<InputError>) {
+        let failure = events.iter_mut().enumerate().find_map(|(index, input)| {
+            let reason = self.encode_event(&mut input.event, has_metadata).err()?;
+            let (line_number, events_before) = (input.line_number, input.event_number - 1);
+            Some((index, InputError { line_number, reason, events_before, is_skippable: true }))
+        });
+        let (valid_count, error) = failure.unzip();
+        events.truncate(valid_count.unwrap_or(usize::MAX));
+        (events, error)
+    }
+
+    fn encode_event(&self, event: &mut Event, has_metadata: bool) -> Result<(), String> {
+        let Event { key, value, headers, .. } = event;
+        for (encoder, data, may_be_text) in
+            [(&self.key, key, true), (&self.value, value, has_metadata || self.is_text_input)]
+        {
+            let (Some(encoder), Some(data)) = (encoder, data) else { continue };
+            let header = encoder.part.schema_id_header(headers);
+            if !Payload::parse(&data[..], header).is_ok_and(|payload| payload.id.is_some()) {
+                *data = encoder.encode(&data[..], may_be_text)?.into();
+            }
+        }
+        Ok(())
+    }
+}
+
+impl PartEncoder {
+    /// Returns `None` if neither the options nor the contract ask for encoding.
+    async fn new(
+        admin: &Admin,
+        stream: &str,
+        contract: &v1::StreamContract,
+        args: &EncodeArgs,
+        part: EventPart,
+    ) -> Result<Option<Self>, Failure> {
+        let (subject, version, message, subject_option) = match part {
+            EventPart::Key => {
+                (&args.key_subject, args.key_schema_version, &args.key_message, "--key-subject")
+            }
+            EventPart::Value => (&args.subject, args.schema_version, &args.message, "--subject"),
+        };
+        let is_requested = subject.is_some() || version.is_some() || message.is_some();
+        let subject = subject.clone().unwrap_or_else(|| part.subject(stream, contract));
+        let enforcement = part.enforcement(contract);
+        if !is_requested && (enforcement == Enforcement::Unspecified || subject == ANY_SUBJECT) {
+            return Ok(None);
+        }
+        if subject == ANY_SUBJECT {
+            return Err(Failure::bad_input(format!(
+                "stream {stream} accepts {part}s of any subject; select one with {subject_option}"
+            )));
+        }
+        let registered =
+            match RegisteredSchema::fetch(admin, &subject, version.unwrap_or(LATEST_VERSION)).await {
+                // Leave it to the server to reject the events, because some may need no encoding.
+                Err(error) if !is_requested && error.registry_code().is_some() => return Ok(None),
+                result => with_subject_suggestions(admin, &subject, result).await?,
+            };
+        let (name, schema) = (registered.name(), registered.parse()?);
+        if message.is_some() && schema.format() != Format::Protobuf {
+            return Err(Failure::bad_input(format!(
+                "cannot select a message: {name} uses {}, and only Protobuf has messages",
+                schema.format()
+            )));
+        }
+        if let Err(violation) = schema.message_prefix(message.as_deref()) {
+            return Err(Failure::bad_input(format!(
+                "{name}: {}",
+                human::escape_control_chars(&violation.reason)
+            )));
+        }
+        let accepts_plain_json =
+            !is_requested && enforcement == Enforcement::Payload && schema.format() == Format::Json;
+        let id = (!accepts_plain_json).then_some(registered.version.id);
+        Ok(Some(Self { part, name, id, schema, message: message.clone() }))
+    }
+
+    /// Encodes JSON. If `may_be_text` is set, `data` may instead be the contents of a JSON string, as keys are.
+    fn encode(&self, data: &[u8], may_be_text: bool) -> Result<Vec<u8>, String> {
+        let encode_json = |json: &str| self.schema.encode_json(json, self.message.as_deref());
+        let result = match std::str::from_utf8(data) {
+            Ok(text) => encode_json(text).or_else(|violation| {
+                let is_json = serde_json::from_str::<&RawValue>(text).is_ok();
+                // An invalid object must not pass as a string, which a schema without `type` would accept.
+                if !may_be_text || (is_json && text.trim_start().starts_with(['{', '['])) {
+                    return Err(violation);
+                }
+                encode_json(&Value::from(text).to_string())
+                    .map_err(|as_string| if is_json { violation } else { as_string })
+            }),
+            Err(_) => Err(Violation::new("expected JSON, or binary data with a schema id")),
+        };
+        match (result, self.id) {
+            (Ok(body), Some(id)) => Ok(with_id_prefix(id, &body)),
+            (Ok(body), None) => Ok(body),
+            (Err(violation), _) => Err(human::escape_control_chars(&format!(
+                "the {} is not valid for {}: {violation}",
+                self.part, self.name
+            ))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_schema::framing::VALUE_SCHEMA_ID_HEADER;
+    use meridian_sdk::Header;
+
+    use super::*;
+
+    const ORDER: &str = r#"{"type":"record","name":"Order","fields":[{"name":"total","type":"long"}]}"#;
+
+    fn part_encoder(part: EventPart, format: Format, text: &str) -> PartEncoder {
+        let schema = Schema::parse(format, text, &[]).unwrap();
+        PartEncoder { part, name: "s version 1".into(), id: Some(7), schema, message: None }
+    }
+
+    fn order_encoder() -> Encoder {
+        Encoder {
+            key: Some(part_encoder(EventPart::Key, Format::Avro, r#""string""#)),
+            value: Some(part_encoder(EventPart::Value, Format::Avro, ORDER)),
+            is_text_input: false,
+        }
+    }
+
+    #[test]
+    fn stops_at_the_first_invalid_event() {
+        let values = [r#"{"total":1}"#, r#"{"total":"one"}"#, r#"{"total":3}"#];
+        let events = (1..).zip(values).map(|(number, value)| InputEvent {
+            line_number: 10 * number,
+            event_number: number,
+            event: Event::new(value).with_key("17"),
+        });
+        let (events, error) = order_encoder().encode_chunk(events.collect(), false);
+        let events: Vec<Event> = events.into_iter().map(|input| input.event).collect();
+        assert_eq!(events, [Event::new(with_id_prefix(7, &[2])).with_key(with_id_prefix(7, b"\x0417"))]);
+        let error = error.unwrap();
+        assert_eq!((error.line_number, error.events_before), (20, 1));
+        assert!(error.reason.contains("value is not valid for s version 1: at $.total"), "{}", error.reason);
+    }
+
+    #[test]
+    fn keeps_tombstones_and_payloads_that_have_an_id() {
+        let id_header =
+            Header { key: VALUE_SCHEMA_ID_HEADER.into(), value: Some(with_id_prefix(3, b"").into()) };
+        for original in [
+            Event::default().with_key(with_id_prefix(2, b"\x02k")),
+            Event::new(with_id_prefix(3, &[0xff])),
+            Event { headers: vec![id_header], ..Event::new("2") },
+        ] {
+            let mut event = original.clone();
+            order_encoder().encode_event(&mut event, true).unwrap();
+            assert_eq!(event, original);
+        }
+    }
+
+    #[test]
+    fn text_is_encoded_as_a_string_only_where_the_input_lost_its_quotes() {
+        let string = part_encoder(EventPart::Value, Format::Avro, r#""string""#);
+        assert_eq!(string.encode(b"a\"b", true), Ok(with_id_prefix(7, b"\x06a\"b")));
+        assert!(string.encode(b"17", false).is_err());
+        let long = part_encoder(EventPart::Key, Format::Avro, r#""long""#);
+        assert_eq!(long.encode(b"17", true), Ok(with_id_prefix(7, &[34])));
+        let untyped = part_encoder(EventPart::Value, Format::Json, r#"{"required":["id"]}"#);
+        assert!(untyped.encode(b"{}", true).is_err());
+    }
+}

@@ -1,0 +1,63 @@
+//! The two parts of an event that can have a schema, and what a stream's contract says about each.
+
+use std::fmt;
+
+use meridian_schema::framing::{KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER};
+use meridian_sdk::{Admin, Header, SdkError, v1};
+
+use crate::values::Enforcement;
+
+/// The subject in a contract that accepts every subject.
+pub const ANY_SUBJECT: &str = "*";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum EventPart {
+    Key,
+    Value,
+}
+
+impl EventPart {
+    /// Returns the value of the last header that carries this part's schema id.
+    pub fn schema_id_header(self, headers: &[Header]) -> Option<&[u8]> {
+        let name = match self {
+            Self::Key => KEY_SCHEMA_ID_HEADER,
+            Self::Value => VALUE_SCHEMA_ID_HEADER,
+        };
+        headers.iter().rfind(|header| header.key == name)?.value.as_deref()
+    }
+
+    pub fn enforcement(self, contract: &v1::StreamContract) -> Enforcement {
+        let enforcement = match self {
+            Self::Key => contract.key_enforcement,
+            Self::Value => contract.value_enforcement,
+        };
+        Enforcement::from_api(enforcement).unwrap_or(Enforcement::Unspecified)
+    }
+
+    /// Returns the subject that the contract names, or else the stream's default subject.
+    pub fn subject(self, stream: &str, contract: &v1::StreamContract) -> String {
+        let subject = match self {
+            Self::Key => &contract.key_subject,
+            Self::Value => &contract.value_subject,
+        };
+        if subject.is_empty() { format!("{stream}-{self}") } else { subject.clone() }
+    }
+}
+
+impl fmt::Display for EventPart {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Key => "key",
+            Self::Value => "value",
+        })
+    }
+}
+
+/// Returns a stream's contract, or an empty one if the node has no registry or rejects the request. Publishing and
+/// consuming must work in those cases too.
+pub async fn contract_or_default(admin: &Admin, stream: &str) -> Result<v1::StreamContract, SdkError> {
+    match admin.stream_contract(stream).await {
+        Err(SdkError::Refused(_) | SdkError::Foreign { .. }) => Ok(v1::StreamContract::default()),
+        result => result,
+    }
+}

@@ -1,0 +1,161 @@
+//! Registry lookups that several commands need, and the conversion of the registry's errors to exit codes.
+
+use meridian_schema::{Dependency, Format, Schema};
+use meridian_sdk::{Admin, SdkError, v1};
+use meridian_terminal::exit::{Exit, Failure};
+use meridian_terminal::{human, suggest};
+
+use crate::values::SchemaFormat;
+
+/// The version number that selects a subject's latest version.
+pub const LATEST_VERSION: u32 = 0;
+
+pub const SUBJECT_NOT_FOUND: u32 = 40401;
+pub const VERSION_NOT_FOUND: u32 = 40402;
+const INCOMPATIBLE: u32 = 409;
+
+/// A version of a subject, with the schemas that it references.
+pub struct RegisteredSchema {
+    pub version: v1::SchemaVersion,
+    pub dependencies: Vec<v1::SchemaDependency>,
+}
+
+impl RegisteredSchema {
+    /// Fetches a version that is not deleted.
+    pub async fn fetch(admin: &Admin, subject: &str, version: u32) -> Result<Self, SdkError> {
+        let request =
+            v1::GetSchemaVersionRequest { subject: subject.to_owned(), version, ..Default::default() };
+        Ok(admin.get_schema_version(request).await?.into())
+    }
+
+    pub fn definition(&self) -> v1::SchemaDefinition {
+        self.version.schema.clone().unwrap_or_default()
+    }
+
+    /// Returns a name such as `orders-value version 2`.
+    pub fn name(&self) -> String {
+        human::escape_control_chars(&format!("{} version {}", self.version.subject, self.version.version))
+    }
+
+    pub fn parse(&self) -> Result<Schema, Failure> {
+        parse_definition(&self.definition(), &self.dependencies).map_err(|reason| Failure {
+            exit_code: Exit::Rejected,
+            message: format!("cannot parse {}: {reason}; use the same release as the cluster", self.name()),
+        })
+    }
+}
+
+impl From<v1::GetSchemaVersionResponse> for RegisteredSchema {
+    fn from(response: v1::GetSchemaVersionResponse) -> Self {
+        Self { version: response.version.unwrap_or_default(), dependencies: response.dependencies }
+    }
+}
+
+/// Parses a schema. The error is safe to print.
+pub fn parse_definition(
+    definition: &v1::SchemaDefinition,
+    dependencies: &[v1::SchemaDependency],
+) -> Result<Schema, String> {
+    let dependencies: Vec<Dependency<'_>> = dependencies
+        .iter()
+        .map(|dependency| Dependency { name: &dependency.name, text: &dependency.text })
+        .collect();
+    Schema::parse(Format::from(SchemaFormat::of(definition)), &definition.text, &dependencies)
+        .map_err(|error| human::escape_lines(&error.0))
+}
+
+/// Fetches the schemas that `references` name, and their own dependencies.
+pub async fn fetch_dependencies(
+    admin: &Admin,
+    references: &[v1::SchemaReference],
+) -> Result<Vec<v1::SchemaDependency>, Failure> {
+    let mut dependencies: Vec<v1::SchemaDependency> = Vec::new();
+    for reference in references {
+        let result = RegisteredSchema::fetch(admin, &reference.subject, reference.version).await;
+        let schema = with_subject_suggestions(admin, &reference.subject, result).await?;
+        let direct = v1::SchemaDependency { name: reference.name.clone(), text: schema.definition().text };
+        for dependency in schema.dependencies.into_iter().chain([direct]) {
+            if dependencies.iter().all(|existing| existing.name != dependency.name) {
+                dependencies.push(dependency);
+            }
+        }
+    }
+    Ok(dependencies)
+}
+
+/// Lists the subjects of the default context.
+pub async fn subject_names(admin: &Admin) -> Result<Vec<String>, SdkError> {
+    let request = v1::ListSchemaVersionsRequest { latest_only: true, omit_text: true, ..Default::default() };
+    Ok(admin.list_schema_versions(request).await?.into_iter().map(|version| version.subject).collect())
+}
+
+/// Returns text such as ` (did you mean orders-value?)`, or an empty string.
+pub async fn suggest_subjects(admin: &Admin, subject: &str) -> String {
+    let names =
+        tokio::time::timeout(suggest::SUGGESTION_LOOKUP_TIMEOUT, Box::pin(subject_names(admin))).await;
+    let names = names.ok().and_then(Result::ok).unwrap_or_default();
+    human::escape_control_chars(&suggest::among(subject, names.iter().map(String::as_str)))
+}
+
+/// Converts the result of a request about a subject, and suggests similar names if the subject does not exist.
+pub async fn with_subject_suggestions<T>(
+    admin: &Admin,
+    subject: &str,
+    result: Result<T, SdkError>,
+) -> Result<T, Failure> {
+    match result {
+        Err(error) if error.registry_code() == Some(SUBJECT_NOT_FOUND) => {
+            let mut failure = to_failure(error);
+            let line_end = failure.message.find('\n').unwrap_or(failure.message.len());
+            failure.message.insert_str(line_end, &suggest_subjects(admin, subject).await);
+            Err(failure)
+        }
+        result => result.map_err(to_failure),
+    }
+}
+
+/// Converts an SDK error to a `Failure`. The message is escaped, because it may quote a schema.
+pub fn to_failure(error: SdkError) -> Failure {
+    if let SdkError::Foreign { endpoints, code, .. } = &error
+        && code == "Unimplemented"
+    {
+        let message = format!(
+            "{endpoints}: the node runs a release that has no schema registry; upgrade all nodes of the cluster first"
+        );
+        return Failure { exit_code: Exit::Rejected, message };
+    }
+    let registry_code = error.registry_code();
+    let failure = Failure::from(error);
+    let exit_code = match registry_code {
+        None => failure.exit_code,
+        Some(INCOMPATIBLE) => Exit::CheckFailed,
+        // An invalid schema, version, compatibility mode, mode or subject name.
+        Some(42201..=42204 | 42208) => Exit::BadInput,
+        Some(_) => Exit::Rejected,
+    };
+    Failure { exit_code, message: human::escape_lines(&failure.message) }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_sdk::{ApiError, Reason};
+
+    use super::*;
+
+    #[test]
+    fn registry_code_selects_exit_code() {
+        for (code, exit_code) in [
+            (409, Exit::CheckFailed),
+            (42201, Exit::BadInput),
+            (40401, Exit::Rejected),
+            (42205, Exit::Rejected),
+        ] {
+            for reason in [Reason::InvalidArgument, Reason::CatalogRefused] {
+                let failure =
+                    to_failure(ApiError::new(reason, "a\u{1b}b").with("registry_code", code).into());
+                assert_eq!(failure.exit_code, exit_code, "{code}");
+                assert!(!failure.message.contains('\u{1b}'), "{}", failure.message);
+            }
+        }
+    }
+}

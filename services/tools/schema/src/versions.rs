@@ -1,0 +1,296 @@
+//! Implements `meridian schema register`, `list`, `get` and `delete`.
+
+use std::path::PathBuf;
+
+use meridian_schema::Format;
+use meridian_sdk::v1;
+use meridian_terminal::exit::{Exit, Failure};
+use meridian_terminal::table::Column::{Number, Text};
+use meridian_terminal::{human, output, prompt, table, timestamp};
+use serde_json::{Value, json};
+
+use crate::connection::ConnectionArgs;
+use crate::file::{FileArgs, SchemaFile};
+use crate::registry::{
+    LATEST_VERSION, RegisteredSchema, SUBJECT_NOT_FOUND, VERSION_NOT_FOUND, parse_definition,
+    suggest_subjects, to_failure, with_subject_suggestions,
+};
+use crate::values::{SchemaFormat, parse_version};
+
+/// The registry codes for a subject and for a version that are already soft-deleted.
+const ALREADY_DELETED: [u32; 2] = [40404, 40406];
+
+/// Arguments for `schema register`.
+#[derive(Debug, clap::Args)]
+pub struct RegisterArgs {
+    /// Name of the subject. By convention, `orders-value` holds the schemas of the values in stream `orders`, and
+    /// `orders-key` those of its keys.
+    subject: String,
+    /// Avro, Protobuf or JSON Schema file, or - for standard input.
+    file: PathBuf,
+    #[command(flatten)]
+    file_options: FileArgs,
+    /// Normalize the schema first, so that schemas that differ only in insignificant ordering get the same id.
+    #[arg(long)]
+    normalize: bool,
+    /// Print the version as JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+/// Arguments for `schema list`.
+#[derive(Debug, clap::Args)]
+pub struct ListArgs {
+    /// List the versions of this subject. Default: the latest version of each subject.
+    subject: Option<String>,
+    /// List only subjects that start with this text. `:.staging:` selects the subjects of schema context `staging`.
+    #[arg(long, value_name = "TEXT", conflicts_with = "subject")]
+    prefix: Option<String>,
+    /// Include soft-deleted versions.
+    #[arg(long)]
+    deleted: bool,
+    /// Print JSON, one object per line.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+/// Arguments for `schema get`.
+#[derive(Debug, clap::Args)]
+pub struct GetArgs {
+    /// Name of the subject. With `--id`, selects the schema context, such as `:.staging:`.
+    #[arg(required_unless_present = "id")]
+    subject: Option<String>,
+    /// Version to print. Default: the latest version.
+    #[arg(long, value_name = "NUMBER", value_parser = parse_version, conflicts_with = "id")]
+    version: Option<u32>,
+    /// Print the schema with this id or GUID.
+    #[arg(long)]
+    id: Option<String>,
+    /// Include soft-deleted versions.
+    #[arg(long)]
+    deleted: bool,
+    /// Print JSON, with the id and the references.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+/// Arguments for `schema delete`.
+#[derive(Debug, clap::Args)]
+pub struct DeleteArgs {
+    /// Name of the subject.
+    subject: String,
+    /// Version to delete: a number, or `latest`. Default: all versions.
+    #[arg(long, value_name = "NUMBER", value_parser = parse_version)]
+    version: Option<u32>,
+    /// Remove versions that are already soft-deleted. Fails if retained events may still use one of the schemas.
+    #[arg(long)]
+    permanent: bool,
+    /// Remove the versions even if retained events may use them. Consumers can then no longer decode those events.
+    #[arg(long, requires = "permanent")]
+    force: bool,
+    /// Succeed even if the subject or version does not exist.
+    #[arg(long)]
+    ignore_not_found: bool,
+    /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
+    #[arg(long, short)]
+    yes: bool,
+    /// Print the deleted versions as JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    connection: ConnectionArgs,
+}
+
+pub async fn register(args: RegisterArgs) -> Result<(), Failure> {
+    let file = SchemaFile::read(&args.file, &args.file_options)?;
+    file.validate_if_standalone()?;
+    let request = v1::RegisterSchemaRequest {
+        subject: args.subject,
+        schema: Some(file.definition),
+        normalize: args.normalize,
+        ..Default::default()
+    };
+    let response = args.connection.admin()?.register_schema(request).await.map_err(to_failure)?;
+    let version = response.version.unwrap_or_default();
+    if args.json {
+        let mut row = version_json(&version);
+        row["created"] = response.created.into();
+        return output::print_json(&row);
+    }
+    output::print_line(format_args!(
+        "{} {} as {} version {} (id {})",
+        file.name,
+        if response.created { "registered" } else { "is already registered" },
+        human::escape_control_chars(&version.subject),
+        version.version,
+        version.id
+    ))
+}
+
+pub async fn list(args: ListArgs) -> Result<(), Failure> {
+    let admin = args.connection.admin()?;
+    let request = v1::ListSchemaVersionsRequest {
+        subject: args.subject.clone().unwrap_or_default(),
+        subject_prefix: args.prefix.unwrap_or_else(|| ":*:".to_owned()),
+        include_deleted: args.deleted,
+        latest_only: args.subject.is_none(),
+        omit_text: true,
+        ..Default::default()
+    };
+    let versions = admin.list_schema_versions(request).await.map_err(to_failure)?;
+    if let Some(subject) = args.subject.filter(|_| versions.is_empty()) {
+        let message = format!(
+            "subject {subject:?} does not exist{}; run `meridian schema list --deleted` to see all subjects",
+            suggest_subjects(&admin, &subject).await
+        );
+        return Err(Failure { exit_code: Exit::Rejected, message });
+    }
+    if args.json {
+        return versions.iter().try_for_each(|version| output::print_json(&version_json(version)));
+    }
+    let columns =
+        [Text("subject"), Number("version"), Number("id"), Text("format"), Text("registered"), Text("state")];
+    let to_row = |version: v1::SchemaVersion| {
+        vec![
+            version.subject,
+            version.version.to_string(),
+            version.id.to_string(),
+            SchemaFormat::of(&version.schema.unwrap_or_default()).to_string(),
+            timestamp::format_utc(version.registered_at_ms),
+            if version.deleted { "deleted" } else { "active" }.to_owned(),
+        ]
+    };
+    output::print_text(table::table_page(&columns, versions.into_iter().map(to_row)).print_text())
+}
+
+pub async fn get(args: GetArgs) -> Result<(), Failure> {
+    let admin = args.connection.admin()?;
+    let subject = args.subject.unwrap_or_default();
+    let (mut row, definition, dependencies) = if let Some(id) = args.id {
+        let (id, guid) = match (id.parse::<u32>(), id.parse::<uuid::Uuid>()) {
+            (Ok(number), _) => (number, String::new()),
+            (_, Ok(guid)) => (0, guid.to_string()),
+            _ => {
+                return Err(Failure::bad_input(format!(
+                    "invalid value {id:?} for --id: expected a number or a GUID"
+                )));
+            }
+        };
+        let request = v1::GetSchemaRequest { id, guid, subject, ..Default::default() };
+        let response = admin.get_schema(request).await.map_err(to_failure)?;
+        (
+            json!({ "id": response.id, "guid": response.guid }),
+            response.schema.unwrap_or_default(),
+            response.dependencies,
+        )
+    } else {
+        let request = v1::GetSchemaVersionRequest {
+            subject: subject.clone(),
+            version: args.version.unwrap_or(LATEST_VERSION),
+            include_deleted: args.deleted,
+            ..Default::default()
+        };
+        let result = admin.get_schema_version(request).await;
+        let schema = RegisteredSchema::from(with_subject_suggestions(&admin, &subject, result).await?);
+        (version_json(&schema.version), schema.definition(), schema.dependencies)
+    };
+    if args.json {
+        add_definition_fields(&mut row, &definition);
+        row["schema"] = definition.text.into();
+        return output::print_json(&row);
+    }
+    let version = row.get("version").map(|version| format!("version {version}, ")).unwrap_or_default();
+    eprintln!("{version}id {}, {}", row["id"], Format::from(SchemaFormat::of(&definition)));
+    for v1::SchemaReference { name, subject, version } in &definition.references {
+        eprintln!("{}", human::escape_control_chars(&format!("reference {name}={subject}@{version}")));
+    }
+    let text = parse_definition(&definition, &dependencies).map_or(definition.text, |schema| schema.pretty());
+    output::file(format!("{}\n", text.trim_end()).as_bytes())
+}
+
+pub async fn delete(args: DeleteArgs) -> Result<(), Failure> {
+    let DeleteArgs { subject, version, permanent, force, .. } = args;
+    let admin = args.connection.admin()?;
+    let adverb = if permanent { "permanently " } else { "" };
+    match args.yes {
+        true => {}
+        false if prompt::is_interactive() => {
+            let versions = match version {
+                None => "all versions".to_owned(),
+                Some(LATEST_VERSION) => "the latest version".to_owned(),
+                Some(number) => format!("version {number}"),
+            };
+            prompt::confirm(&format!("{adverb}delete {versions} of subject {subject:?}?"))?;
+        }
+        false => prompt::abort_on_piped_no()?,
+    }
+    // Resolve `latest` first, because a retried request would delete the version before it as well.
+    let result = async {
+        let mut request = v1::DeleteSchemaVersionsRequest {
+            subject: subject.clone(),
+            version,
+            permanent,
+            force,
+            ..Default::default()
+        };
+        if version == Some(LATEST_VERSION) {
+            let latest = v1::GetSchemaVersionRequest {
+                subject: subject.clone(),
+                include_deleted: permanent,
+                ..Default::default()
+            };
+            request.version =
+                admin.get_schema_version(latest).await?.version.map(|latest| latest.version).or(version);
+        }
+        admin.delete_schema_versions(request).await
+    };
+    let is_missing =
+        |code: u32| [SUBJECT_NOT_FOUND, VERSION_NOT_FOUND].contains(&code) || ALREADY_DELETED.contains(&code);
+    let versions = match Box::pin(result).await {
+        Err(error) if args.ignore_not_found && error.registry_code().is_some_and(is_missing) => Vec::new(),
+        result => with_subject_suggestions(&admin, &subject, result).await?.versions,
+    };
+    if args.json {
+        return output::print_json(
+            &json!({ "subject": subject, "versions": versions, "permanent": permanent }),
+        );
+    }
+    let numbers: Vec<String> = versions.iter().map(u32::to_string).collect();
+    match &numbers[..] {
+        [] => eprintln!("nothing to delete in subject {subject:?}"),
+        [number] => eprintln!("{adverb}deleted version {number} of subject {subject:?}"),
+        _ => eprintln!("{adverb}deleted versions {} of subject {subject:?}", numbers.join(", ")),
+    }
+    Ok(())
+}
+
+/// Converts a version to JSON, without the schema's text.
+fn version_json(version: &v1::SchemaVersion) -> Value {
+    let mut row = json!({
+        "subject": version.subject,
+        "version": version.version,
+        "id": version.id,
+        "guid": version.guid,
+        "deleted": version.deleted,
+        "registered_at_ms": version.registered_at_ms,
+    });
+    if let Some(definition) = &version.schema {
+        add_definition_fields(&mut row, definition);
+    }
+    row
+}
+
+fn add_definition_fields(row: &mut Value, definition: &v1::SchemaDefinition) {
+    let to_json = |reference: &v1::SchemaReference| json!({ "name": reference.name, "subject": reference.subject, "version": reference.version });
+    row["format"] = SchemaFormat::of(definition).to_string().into();
+    row["references"] = definition.references.iter().map(to_json).collect();
+    if let Ok(metadata) = serde_json::from_str::<Value>(&definition.metadata_json) {
+        row["metadata"] = metadata;
+    }
+}

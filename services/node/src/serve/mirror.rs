@@ -10,14 +10,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use meridian_files::{ReadAccess, replace_atomically};
 use meridian_mirror::{LinkConfig, Links, RegionPeers as _, Repairer};
-use meridian_region::{CatalogLinkPolicy, GapRecorder, remote_nodes_lookup, repair_sources};
+use meridian_region::{CatalogLinkPolicy, GapRecorder, SchemaCopies, remote_nodes_lookup, repair_sources};
 use meridian_shard::{OpenError, ShardHost};
 use meridian_types::{RegionName, ShardId, SteadyClock};
 use tokio::task::JoinSet;
 
 use super::Node;
 use super::error::ServeError;
+
+/// The file in the data directory for schemas that arrived over a link before the local catalog had them.
+const MIRRORED_SCHEMAS_FILE: &str = "mirrored-schemas";
 
 /// The links that mirror other regions' events into this one, and the task that repairs damaged frames.
 pub(super) struct Mirror {
@@ -31,6 +35,7 @@ impl Mirror {
     /// # Errors
     /// A mirror shard cannot be opened.
     pub fn start(node: &Node, host: &Arc<ShardHost>) -> Result<Self, ServeError> {
+        node.region.set_schema_copies(open_schema_copies(node));
         let link_config = LinkConfig {
             credit_bytes: node.config.limits.link_credit_bytes.0,
             stall_timeout_ms: 10_000,
@@ -83,6 +88,23 @@ impl Mirror {
         self.links.stop();
         self.repair_task.abort_all();
     }
+}
+
+/// Loads the mirrored schemas. I/O errors are only logged, because the catalog and other nodes also have these schemas.
+fn open_schema_copies(node: &Node) -> SchemaCopies {
+    let (path, catalog) = (node.config.data_dir.join(MIRRORED_SCHEMAS_FILE), node.catalog.clone());
+    let saved_bytes = std::fs::read(&path).unwrap_or_else(|error| {
+        if error.kind() != std::io::ErrorKind::NotFound {
+            tracing::warn!(path = %path.display(), %error, "failed to read the mirrored schemas");
+        }
+        Vec::new()
+    });
+    let save = move |bytes: &[u8]| {
+        if let Err(error) = replace_atomically(&path, bytes, ReadAccess::SystemDefault) {
+            tracing::warn!(path = %path.display(), %error, "failed to save the mirrored schemas");
+        }
+    };
+    SchemaCopies::open(Box::new(move || catalog.state().schemas().clone()), &saved_bytes, Box::new(save))
 }
 
 /// Assigns each link the shards that both this region and the link's source region may store. Every link also gets the

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use meridian_shard::{ReplicaProgress, ShardHandle};
 use meridian_types::{Clock, RegionName, Seq, ShardId};
 use parking_lot::Mutex;
@@ -15,8 +17,9 @@ use crate::gap_fill::{DroppedFramesHandler, GapFiller};
 use crate::hello::{NodeIdentity, PeerValidator};
 use crate::link::{LinkConfig, MirrorState};
 use crate::policy::{LinkPolicy, Meter};
-use crate::session::Dialer;
-use crate::sources::{KnownNodes, SourceSelector};
+use crate::schemas::fetch_schemas;
+use crate::session::{Dialer, open};
+use crate::sources::{KnownNodes, Source, SourceSelector};
 use crate::status::{FaultReason, LinkStatus, ShardFault};
 use crate::task::{LinkContext, LinkTask, MirrorUpdate};
 use crate::throttle::Demand;
@@ -94,6 +97,21 @@ impl Links {
     #[must_use]
     pub fn with_dropped_frames_handler(self, handler: Arc<dyn DroppedFramesHandler>) -> Self {
         Self { dropped_frames_handler: Some(handler), ..self }
+    }
+
+    /// Asks `sources` in parallel for the schema versions that this node lacks. Returns once one of them has supplied
+    /// some, or all have responded or failed.
+    pub async fn fetch_schemas(&self, sources: Vec<Source>) {
+        let Some(schemas) = self.policy.schemas() else { return };
+        let initial_revision = schemas.revision();
+        let fetch = |source| {
+            let session =
+                open(self.dialer.clone(), self.identity.clone(), self.peer_validator.clone(), source);
+            let schemas = schemas.clone();
+            async move { fetch_schemas(session.await.ok()?, schemas).await }
+        };
+        let mut fetches: FuturesUnordered<_> = sources.into_iter().map(fetch).collect();
+        while fetches.next().await.is_some() && schemas.revision() == initial_revision {}
     }
 
     /// Starts a link to `region` if there is none. It mirrors nothing until [`Links::add_shard`] is called.

@@ -7,6 +7,7 @@ use meridian_types::{Priority, RegionName, Seq, ShardId, ShardNo};
 use meridian_wire::v1;
 use tokio::sync::{mpsc, oneshot};
 
+use crate::schemas::KnownSchemas;
 use crate::throttle::Demand;
 
 /// Approximate size of the protobuf, gRPC and HTTP/2 framing of a message with frames.
@@ -37,6 +38,9 @@ pub trait LinkPolicy: Send + Sync + 'static {
 
     /// Returns the demand of each other live node of this region for the link from `origin`.
     fn peer_demands(&self, origin: &RegionName) -> Vec<Demand>;
+
+    /// Returns the destination of the schemas that sources send, or `None` while the node is starting.
+    fn schemas(&self) -> Option<Arc<dyn KnownSchemas>>;
 }
 
 /// Returns the number of bytes that a message counts against the bandwidth limit.

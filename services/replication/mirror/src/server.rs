@@ -26,6 +26,7 @@ use crate::frames::join_frames;
 use crate::hello::{NodeIdentity, PeerHello, PeerValidator};
 use crate::history::HistoryLimit;
 use crate::protocol::{RejectReason, SourceMark};
+use crate::schemas::KnownSchemas;
 use crate::session::MAX_MESSAGE_BYTES;
 use crate::{DurableMark, DurableMarks, Feed, FeedEffect, FeedInput};
 
@@ -74,6 +75,9 @@ pub trait RegionPeers: Send + Sync + 'static {
 
     /// Returns the limit on the history that `region` copies, if it has one.
     fn history_limit(&self, region: &RegionName) -> Option<HistoryLimit>;
+
+    /// Returns the schemas to send to mirrors that lack them, or `None` while the node is starting.
+    fn schemas(&self) -> Option<Arc<dyn KnownSchemas>>;
 }
 
 impl PeerServer {
@@ -142,6 +146,7 @@ impl v1::peer_service_server::PeerService for PeerServer {
             cached_reads: VecDeque::new(),
             in_flight_read_counter: Arc::new(()),
             compression: false,
+            peer_schema_revision: None,
         };
         let outcome = stream::once(tokio::spawn(session.run(requests, inbox, responses)));
         // tonic encodes only the error that ends the session, if there is one.
@@ -178,6 +183,8 @@ struct FeedSession {
     in_flight_read_counter: Arc<()>,
     /// Whether the mirror has asked for compressed frames.
     compression: bool,
+    /// The newest schema revision that the mirror has or has been sent. `None` if it has not asked for schemas.
+    peer_schema_revision: Option<u64>,
 }
 
 impl FeedSession {
@@ -264,6 +271,17 @@ impl FeedSession {
         self.pending_responses.push((response, Vec::new()));
     }
 
+    /// Sends the schema versions that this node knows and the mirror does not.
+    fn send_new_schemas(&mut self) {
+        let Some((schemas, revision)) = self.region_peers.schemas().zip(self.peer_schema_revision) else {
+            return;
+        };
+        for update in schemas.updates_after(revision) {
+            self.peer_schema_revision = Some(update.revision);
+            self.respond(Out::Schemas(update));
+        }
+    }
+
     fn handle_request(&mut self, request: In) -> Result<(), ApiError> {
         match request {
             In::Hello(_) => return Err(ApiError::new(Reason::InvalidArgument, "received a second Hello")),
@@ -327,6 +345,8 @@ impl FeedSession {
             }
             In::Options(options) => {
                 self.compression = options.compression;
+                self.peer_schema_revision = self.peer_schema_revision.max(options.schema_revision);
+                self.send_new_schemas();
                 self.feed.set_max_message_bytes(options.max_message_bytes);
                 let high = options.high_priority_shards.into_iter().map(|number| (number, Priority::High));
                 let low = options.low_priority_shards.into_iter().map(|number| (number, Priority::Low));
@@ -457,6 +477,7 @@ impl FeedSession {
                 });
             }
             FeedEffect::Push { shard, frames } => {
+                self.send_new_schemas();
                 let first_seq = frames.first().map_or(0, |frame| frame.header.seq.0);
                 let (shard, count) = (Some(shard.into()), frames.len() as u32);
                 let message = v1::Frames { shard, first_seq, count, ..v1::Frames::default() };

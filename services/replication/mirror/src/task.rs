@@ -28,6 +28,7 @@ use crate::nearest::find_nearer_source;
 use crate::origin_probe::OriginProbe;
 use crate::policy::{Charge, LinkPolicy, wire_bytes};
 use crate::protocol::{RejectReason, SourceMark};
+use crate::schemas::apply_update;
 use crate::session::{Dialer, Session, describe_status, open};
 use crate::sources::{Source, SourceSelector};
 use crate::split_frames;
@@ -230,7 +231,7 @@ impl LinkTask {
                     let reason = match message {
                         Ok(Some(v1::LinkResponse { response: Some(response) })) => {
                             should_yield = matches!(&response, In::Frames(message) if message.frames.len() >= YIELD_THRESHOLD_BYTES);
-                            self.handle_response(id, response, clock.now(), &mut effects).err()
+                            self.handle_response(id, response, clock.now(), &mut effects).await.err()
                         }
                         Ok(Some(_)) => None,
                         Ok(None) => Some("the peer closed the connection".to_owned()),
@@ -315,6 +316,7 @@ impl LinkTask {
             high_priority_shards: shards_with(Priority::High),
             low_priority_shards: shards_with(Priority::Low),
             max_message_bytes: None,
+            schema_revision: policy.schemas().map(|schemas| schemas.revision()),
         };
         self.is_paused = settings.is_paused;
         connections.set_controls(Controls {
@@ -466,7 +468,7 @@ impl LinkTask {
         })
     }
 
-    fn handle_response(
+    async fn handle_response(
         &mut self,
         id: ConnectionId,
         response: In,
@@ -546,6 +548,12 @@ impl LinkTask {
                     holders: replica_nodes,
                 };
                 self.context.connections.step(rejection_input, now, effects);
+                return Ok(());
+            }
+            In::Schemas(update) => {
+                if let Some(schemas) = self.context.policy.schemas() {
+                    apply_update(schemas, update).await;
+                }
                 return Ok(());
             }
             In::Withdrawn(credit) => LinkInput::Withdrawn(credit.bytes),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use meridian_metadata::CatalogHandle;
-use meridian_mirror::{Demand, LinkPolicy, LinkSettings};
+use meridian_mirror::{Demand, KnownSchemas, LinkPolicy, LinkSettings, RegionPeers as _};
 use meridian_types::{Clock, Priority, RegionName, Seq, ShardId, ShardNo};
 
 use crate::region::Region;
@@ -25,6 +25,10 @@ impl CatalogLinkPolicy {
 }
 
 impl LinkPolicy for CatalogLinkPolicy {
+    fn schemas(&self) -> Option<Arc<dyn KnownSchemas>> {
+        self.region.schemas()
+    }
+
     fn settings(&self, origin: &RegionName) -> LinkSettings {
         let state = self.catalog.state();
         let regions = state.region_by_name(origin).zip(state.region_by_name(&self.region.0.identity.region));

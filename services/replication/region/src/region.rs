@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use meridian_metadata::catalog::has_recovered;
+use meridian_metadata::catalog::{Catalog, has_recovered};
 use meridian_metadata::placement::{Placement, ShardRow, majority_size};
 use meridian_metadata::{GroupHandle, QuorumStatus, Status};
 use meridian_mirror::{
-    Demand, Dialer, DurableMark, DurableMarks, Links, NodeIdentity, PeerHello, PeerValidator, RegionPeers,
+    Demand, Dialer, DurableMark, DurableMarks, KnownSchemas, Links, NodeIdentity, PeerHello, PeerValidator,
+    RegionPeers, Source,
 };
+use meridian_schema_store::SchemaStore;
 use meridian_shard::{Ack, Message, Peers, Publish, PublishError, PublishRejection, ShardHandle, ShardHost};
 use meridian_types::{LeaderEpoch, NodeId, Origin, RegionName, Seq, ShardId};
 use meridian_wire::{ApiError, v1};
@@ -26,6 +28,7 @@ use crate::gaps::{self, GapRegistry};
 use crate::initial_members::InitialMembers;
 use crate::inputs::{AgentEvent, ShardCatalog};
 use crate::peer_connection::{Connector, PeerConnection, PeerEvent};
+use crate::schemas::SchemaCopies;
 
 /// Publishes are not forwarded to a node that has missed this many heartbeats, since it may be stalled.
 const MAX_MISSED_HEARTBEATS: u32 = 4;
@@ -74,6 +77,7 @@ pub(crate) struct RegionInner {
     pub shard_host: OnceLock<Arc<ShardHost>>,
     /// A weak reference, because the links own a handle to this region, which they use to look up shard placement.
     pub links: OnceLock<Weak<Links>>,
+    schema_copies: OnceLock<Arc<SchemaCopies>>,
     pub pending_forwards: PendingForwards,
     pub agent_events: mpsc::UnboundedSender<AgentEvent>,
     pub shutdown_token: CancellationToken,
@@ -144,6 +148,7 @@ impl Region {
             shard_catalog,
             shard_host: OnceLock::new(),
             links: OnceLock::new(),
+            schema_copies: OnceLock::new(),
             pending_forwards: PendingForwards::new(identity.boot_count),
             agent_events: on_event,
             shutdown_token: CancellationToken::new(),
@@ -191,6 +196,33 @@ impl Region {
     /// whether its own mirror is up to date.
     pub fn set_links(&self, links: &Arc<Links>) {
         let _ = self.0.links.set(Arc::downgrade(links));
+    }
+
+    /// Sets the store for the schemas that links deliver. Call it before the links start.
+    pub fn set_schema_copies(&self, copies: SchemaCopies) {
+        let _ = self.0.schema_copies.set(Arc::new(copies));
+    }
+
+    /// See [`SchemaCopies::store`].
+    pub fn mirrored_schemas(&self) -> Option<Arc<SchemaStore>> {
+        self.0.schema_copies.get()?.store()
+    }
+
+    /// Asks all other nodes for schema versions that this node lacks, for at most a few seconds. Use it if a schema is
+    /// missing and the catalog's leader is unreachable. The versions then appear in [`Region::mirrored_schemas`].
+    pub async fn fetch_schemas(&self, catalog: &Catalog) {
+        let Some((copies, links)) =
+            self.0.schema_copies.get().zip(self.0.links.get().and_then(Weak::upgrade))
+        else {
+            return;
+        };
+        let other_nodes = catalog.nodes().filter(|node| node.id != self.0.identity.node);
+        let sources = other_nodes
+            .filter_map(|node| {
+                Some(Source { region: catalog.region(node.region)?.name.clone(), node: node.id })
+            })
+            .collect();
+        copies.fetch(&links, sources).await;
     }
 
     /// Opens a connection to each node in placement and closes all others.
@@ -557,6 +589,10 @@ fn durable_mark_to_wire(shard: ShardId, region: &RegionName, wire_mark: DurableM
 }
 
 impl RegionPeers for Region {
+    fn schemas(&self) -> Option<Arc<dyn KnownSchemas>> {
+        Some(self.0.schema_copies.get()?.clone())
+    }
+
     fn share_durable_mark(&self, shard: ShardId, region: &RegionName, mark: DurableMark) {
         self.0.broadcast(&durable_mark_to_wire(shard, region, mark));
     }

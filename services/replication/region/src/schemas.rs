@@ -1,0 +1,221 @@
+//! Keeps the schema versions that other nodes have sent, until the local catalog has them too.
+//!
+//! A region can receive events while it cannot reach the catalog's leader. The links therefore carry new schema versions
+//! ahead of the events. These versions are committed in the catalog, so they cannot conflict with the local state.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use meridian_mirror::{KnownSchemas, Links, Source};
+use meridian_schema_store::SchemaStore;
+use meridian_wire::v1;
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::time::Instant;
+
+/// A message is closed once its versions exceed this size.
+const UPDATE_TARGET_BYTES: usize = 1024 * 1024;
+const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// Minimum interval between the end of one fetch and the start of the next, so that unknown ids cannot flood other nodes.
+const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the local catalog's current schemas.
+pub type CatalogSchemas = Box<dyn Fn() -> SchemaStore + Send + Sync>;
+/// Writes the encoded copies to disk.
+pub type SaveSchemasCallback = Box<dyn Fn(&[u8]) + Send + Sync>;
+
+/// The schema versions that this node has received from other nodes, and that its catalog does not have yet.
+pub struct SchemaCopies {
+    catalog_schemas: CatalogSchemas,
+    /// Held while an update is applied and saved.
+    save: Mutex<SaveSchemasCallback>,
+    /// `None` if the catalog has caught up.
+    ahead: Mutex<Option<Arc<AheadOfCatalog>>>,
+    last_fetch_at: tokio::sync::Mutex<Option<Instant>>,
+}
+
+struct AheadOfCatalog {
+    copies: v1::SchemaUpdate,
+    /// The catalog's schemas with the copies added.
+    store: Arc<SchemaStore>,
+}
+
+impl SchemaCopies {
+    /// Restores the copies from `saved_bytes`, which `save` wrote in an earlier run.
+    pub fn open(catalog_schemas: CatalogSchemas, saved_bytes: &[u8], save: SaveSchemasCallback) -> Self {
+        let saved = v1::SchemaUpdate::decode(saved_bytes).unwrap_or_else(|error| {
+            tracing::warn!(%error, "ignored the unreadable file of mirrored schemas");
+            v1::SchemaUpdate::default()
+        });
+        let ahead = add_to_catalog(catalog_schemas(), saved).map(Arc::new);
+        Self {
+            catalog_schemas,
+            save: Mutex::new(save),
+            ahead: Mutex::new(ahead),
+            last_fetch_at: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Returns a store with versions that the catalog lacks, if there are any. Use it only for lookups that fail in the
+    /// catalog, because its settings, contracts and deletions may be older.
+    pub fn store(&self) -> Option<Arc<SchemaStore>> {
+        self.ahead().map(|ahead| ahead.store.clone())
+    }
+
+    /// Asks `sources` for newer versions, unless a fetch has just ended.
+    pub(crate) async fn fetch(&self, links: &Links, sources: Vec<Source>) {
+        let mut last_fetch_at = self.last_fetch_at.lock().await;
+        if last_fetch_at.is_none_or(|ended_at| ended_at.elapsed() >= MIN_FETCH_INTERVAL) {
+            let _ = tokio::time::timeout(FETCH_TIMEOUT, links.fetch_schemas(sources)).await;
+            *last_fetch_at = Some(Instant::now());
+        }
+    }
+
+    fn ahead(&self) -> Option<Arc<AheadOfCatalog>> {
+        let mut ahead = self.ahead.lock();
+        ahead.take_if(|ahead| ahead.copies.revision <= (self.catalog_schemas)().revision());
+        ahead.clone()
+    }
+}
+
+impl KnownSchemas for SchemaCopies {
+    fn revision(&self) -> u64 {
+        self.ahead().map_or_else(|| (self.catalog_schemas)().revision(), |ahead| ahead.copies.revision)
+    }
+
+    fn updates_after(&self, revision: u64) -> Vec<v1::SchemaUpdate> {
+        match self.ahead() {
+            Some(ahead) => split_into_updates(&ahead.store, revision, ahead.copies.revision),
+            None => {
+                let store = (self.catalog_schemas)();
+                split_into_updates(&store, revision, store.revision())
+            }
+        }
+    }
+
+    fn apply(&self, update: v1::SchemaUpdate) {
+        let save = self.save.lock();
+        let mut copies = self.ahead().map(|ahead| ahead.copies.clone()).unwrap_or_default();
+        // Several links may deliver the same versions.
+        let known_revision = copies.revision;
+        copies.versions.extend(update.versions.into_iter().filter(|row| row.revision > known_revision));
+        copies.revision = known_revision.max(update.revision);
+        if let Some(ahead) = add_to_catalog((self.catalog_schemas)(), copies) {
+            save(&ahead.copies.encode_to_vec());
+            *self.ahead.lock() = Some(Arc::new(ahead));
+        }
+    }
+}
+
+/// Adds the copies that `store` lacks to it. Returns `None` if it lacks none.
+fn add_to_catalog(mut store: SchemaStore, mut copies: v1::SchemaUpdate) -> Option<AheadOfCatalog> {
+    let catalog_revision = store.revision();
+    copies.versions.retain(|row| row.revision > catalog_revision);
+    for row in &copies.versions {
+        if let Err(error) = store.insert_copied_version(row.clone()) {
+            tracing::warn!(subject = row.subject, version = row.version, %error, "ignored a mirrored schema");
+        }
+    }
+    (copies.revision > catalog_revision).then(|| AheadOfCatalog { copies, store: Arc::new(store) })
+}
+
+/// Returns the versions after `from_revision` in messages of bounded size.
+fn split_into_updates(store: &SchemaStore, from_revision: u64, last_revision: u64) -> Vec<v1::SchemaUpdate> {
+    if from_revision >= last_revision {
+        return Vec::new();
+    }
+    let (mut updates, mut versions, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for row in store.versions_added_after(from_revision) {
+        let revision = row.revision;
+        bytes += row.encoded_len();
+        versions.push(row);
+        if bytes > UPDATE_TARGET_BYTES && revision < last_revision {
+            updates.push(v1::SchemaUpdate { revision, versions: std::mem::take(&mut versions) });
+            bytes = 0;
+        }
+    }
+    updates.push(v1::SchemaUpdate { revision: last_revision, versions });
+    updates
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::TenantId;
+
+    use super::*;
+
+    /// Returns a store with the schemas 1 to `count`, each with `text_bytes` of source.
+    fn store_with(count: u8, text_bytes: usize) -> SchemaStore {
+        let mut store = SchemaStore::default();
+        for number in 1..=count {
+            let schema = v1::StoredSchema {
+                format: v1::SchemaFormat::Json.into(),
+                text: vec![b' '; text_bytes].into(),
+                fingerprint: vec![number; 16].into(),
+                guid: vec![number; 16].into(),
+                revision: number.into(),
+                ..Default::default()
+            };
+            let row = v1::StoredSchemaVersion {
+                tenant_id: 1,
+                subject: "orders-value".to_owned(),
+                version: number.into(),
+                id: number.into(),
+                schema: Some(schema),
+                revision: number.into(),
+                ..Default::default()
+            };
+            store.insert_copied_version(row).unwrap();
+        }
+        store
+    }
+
+    struct TestNode {
+        catalog: Arc<Mutex<SchemaStore>>,
+        file: Arc<Mutex<Vec<u8>>>,
+    }
+
+    impl TestNode {
+        fn new(catalog: SchemaStore) -> Self {
+            Self { catalog: Arc::new(Mutex::new(catalog)), file: Arc::default() }
+        }
+
+        fn start(&self) -> SchemaCopies {
+            let (catalog, file, saved_bytes) =
+                (self.catalog.clone(), self.file.clone(), self.file.lock().clone());
+            let save = move |bytes: &[u8]| *file.lock() = bytes.to_vec();
+            SchemaCopies::open(Box::new(move || catalog.lock().clone()), &saved_bytes, Box::new(save))
+        }
+    }
+
+    fn has_schema(copies: &SchemaCopies, id: u32) -> bool {
+        copies.store().is_some_and(|store| store.tenant(TenantId(1)).schema(".", id).is_some())
+    }
+
+    #[test]
+    fn keeps_copies_across_restart_until_catalog_catches_up() {
+        let (source, mirror) = (TestNode::new(store_with(3, 10)).start(), TestNode::new(store_with(1, 10)));
+        let copies = mirror.start();
+        for update in [source.updates_after(1), source.updates_after(1)].concat() {
+            copies.apply(update);
+        }
+        let copies = mirror.start();
+        assert!(copies.revision() == 3 && (1..=3).all(|id| has_schema(&copies, id)));
+        assert_eq!(copies.updates_after(0), source.updates_after(0), "a relay forwards its copies");
+
+        *mirror.catalog.lock() = store_with(4, 10);
+        assert!(copies.revision() == 4 && copies.store().is_none() && mirror.start().store().is_none());
+    }
+
+    #[test]
+    fn splits_a_large_backlog_into_bounded_messages() {
+        let source = TestNode::new(store_with(9, 600_000)).start();
+        let updates = source.updates_after(0);
+        assert_eq!(updates.iter().map(|update| update.revision).collect::<Vec<_>>(), [2, 4, 6, 8, 9]);
+        assert!(source.updates_after(9).is_empty());
+
+        let copies = TestNode::new(SchemaStore::default()).start();
+        updates.into_iter().for_each(|update| copies.apply(update));
+        assert!((1..=9).all(|id| has_schema(&copies, id)));
+    }
+}

@@ -27,6 +27,7 @@ mod recreated;
 mod residency;
 mod restored;
 mod retention;
+mod schemas;
 mod settling_kills;
 mod spread;
 mod stalled_transactions;

@@ -8,7 +8,7 @@ use meridian_chaos::{ClusterSetup, TestCluster, consume, post, wait_until};
 const STREAM: &str = "on-the-way";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-fn enable_raft_test_switch(table: &mut toml::Table) {
+pub fn enable_raft_test_switch(table: &mut toml::Table) {
     let raft_section = table.entry("raft").or_insert_with(|| toml::Table::new().into());
     let raft_section = raft_section.as_table_mut().expect("a section");
     raft_section.insert("test_switch".to_owned(), true.into());
@@ -31,7 +31,7 @@ fn assert_data_path_works(cluster: &TestCluster, phase: &str, events: u64) {
     }
 }
 
-fn post_raft_command(cluster: &TestCluster, region: &str, path: &str) {
+pub fn post_raft_command(cluster: &TestCluster, region: &str, path: &str) {
     let (status, body) = post(cluster.admin_url(region), path).expect("the admin listener responds");
     assert_eq!(status, 200, "{path} in {region}: {body}");
 }

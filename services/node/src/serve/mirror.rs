@@ -92,7 +92,7 @@ impl Mirror {
 
 /// Loads the mirrored schemas. I/O errors are only logged, because the catalog and other nodes also have these schemas.
 fn open_schema_copies(node: &Node) -> SchemaCopies {
-    let (path, catalog) = (node.config.data_dir.join(MIRRORED_SCHEMAS_FILE), node.catalog.clone());
+    let (path, catalog) = (node.config.data_dir().join(MIRRORED_SCHEMAS_FILE), node.catalog.clone());
     let saved_bytes = std::fs::read(&path).unwrap_or_else(|error| {
         if error.kind() != std::io::ErrorKind::NotFound {
             tracing::warn!(path = %path.display(), %error, "failed to read the mirrored schemas");

@@ -10,6 +10,7 @@ mod object_store;
 mod queues;
 mod residency;
 mod restore;
+mod schemas;
 mod sinks;
 
 use std::io::Write as _;

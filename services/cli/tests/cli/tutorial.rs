@@ -1,4 +1,4 @@
-//! Runs the commands of the tutorial and the README, and compares their output with the samples on the page.
+//! Runs the commands of the tutorial, the README and the page on schemas, and compares their output with the samples.
 //!
 //! In a `console` block, a line that starts with `$ ` is a command, and the lines after it are its sample output. The
 //! sample must show all of stdout, where a line `…` stands for any number of lines. It may also show lines of stderr.
@@ -6,7 +6,7 @@
 //!
 //! - `any-order`: the lines may appear in any order.
 //! - `retry`: the command only reads state that settles in the background, so it is repeated until it matches.
-//! - `exit-1`: the command must exit with code 1 instead of 0.
+//! - `exit-1`, `exit-3`: the command must exit with that code instead of 0.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -36,7 +36,10 @@ fn parse_steps(page: &str) -> Vec<TutorialStep<'_>> {
         let Some(options) = line.strip_prefix("```console") else { continue };
         let options: Vec<&str> = options.split_whitespace().collect();
         for option in &options {
-            assert!(["any-order", "retry", "exit-1"].contains(option), "unknown block option {option}");
+            assert!(
+                ["any-order", "retry", "exit-1", "exit-3"].contains(option),
+                "unknown block option {option}"
+            );
         }
         for line in lines.by_ref().take_while(|line| *line != "```") {
             match line.strip_prefix("$ ") {
@@ -45,7 +48,10 @@ fn parse_steps(page: &str) -> Vec<TutorialStep<'_>> {
                     sample_output: Vec::new(),
                     allows_any_output_order: options.contains(&"any-order"),
                     allows_retry: options.contains(&"retry"),
-                    exit_code: i32::from(options.contains(&"exit-1")),
+                    exit_code: options
+                        .iter()
+                        .find_map(|option| option.strip_prefix("exit-")?.parse::<i32>().ok())
+                        .unwrap_or(0),
                 }),
                 None => steps.last_mut().expect("a block starts with a command").sample_output.push(line),
             }
@@ -277,6 +283,11 @@ fn the_tutorial_works_as_written() {
 #[test]
 fn the_readme_example_works_as_written() {
     run_page_commands("README.md");
+}
+
+#[test]
+fn the_schema_examples_work_as_written() {
+    run_page_commands("docs/develop/schemas.md");
 }
 
 #[test]

@@ -66,8 +66,6 @@ fn channel_object(channel: &Channel, schema_reference: &mut impl FnMut(&str) -> 
     }
     if let Some(schema) = schema_reference(&value_subject) {
         message["payload"] = schema;
-        message["bindings"]["kafka"]["schemaIdLocation"] = "payload".into();
-        message["bindings"]["kafka"]["schemaIdPayloadEncoding"] = "confluent".into();
     }
     let mut object = json!({
         "address": stream,

@@ -114,6 +114,15 @@ impl Schema {
         }
     }
 
+    /// Returns the reasons why this schema must not follow `previous`, whichever of the two reads the other's events: it
+    /// uses a Protobuf number that `previous` reserves.
+    pub fn incompatibilities_with_previous(&self, previous: &Self) -> Vec<Incompatibility> {
+        match (&self.0, &previous.0) {
+            (Parsed::Protobuf(new), Parsed::Protobuf(previous)) => new.reused_numbers(previous),
+            _ => Vec::new(),
+        }
+    }
+
     /// Checks a payload without decoding it into values.
     ///
     /// # Errors

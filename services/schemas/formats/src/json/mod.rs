@@ -1,0 +1,118 @@
+//! JSON Schema, drafts 4 to 2020-12.
+//!
+//! The `jsonschema` crate decides whether a payload is valid. A schema is also compiled into a [`Graph`], which has the
+//! same form for all drafts and no references. Limits, compatibility and the descriptions of violations use the graph.
+
+mod budget;
+mod builder;
+mod compatibility;
+mod equivalence;
+mod evaluate;
+mod graph;
+mod keywords;
+mod limits;
+mod pattern;
+mod references;
+mod text;
+mod value_set;
+
+#[cfg(test)]
+mod compatibility_tests;
+#[cfg(test)]
+mod random_tests;
+#[cfg(test)]
+mod tests;
+
+use jsonschema::json::JsonText;
+use jsonschema::{Draft, Registry, Validator};
+use serde_json::Value;
+
+use self::graph::Graph;
+use self::references::ROOT_URI;
+use crate::error::{Incompatibility, SchemaError, Violation};
+use crate::source::{Dependency, JsonPolicy};
+
+#[derive(Debug)]
+pub(crate) struct JsonSchema {
+    /// The source, without whitespace.
+    text: String,
+    graph: Graph,
+    validator: Validator<JsonText>,
+}
+
+impl JsonSchema {
+    pub(crate) fn parse(text: &str, dependencies: &[Dependency<'_>]) -> Result<Self, SchemaError> {
+        let (document, draft) = references::parse_document(text)?;
+        let registry = references::build_registry(&document, draft, dependencies)?;
+        let graph = builder::build_graph(&registry)?;
+        limits::check(&graph)?;
+        let validator = compile(&document, draft, &registry)?;
+        Ok(Self { text: text::minify(text), graph, validator })
+    }
+
+    pub(crate) fn text(&self) -> &str {
+        &self.text
+    }
+
+    pub(crate) fn identity(&self) -> String {
+        self.normalized()
+    }
+
+    pub(crate) fn normalized(&self) -> String {
+        text::sort_keys(&self.text)
+    }
+
+    pub(crate) fn pretty(&self) -> String {
+        text::indent(&self.text)
+    }
+
+    pub(crate) fn incompatibilities_with_writer(
+        &self,
+        writer: &Self,
+        policy: JsonPolicy,
+    ) -> Vec<Incompatibility> {
+        compatibility::compare(self.graph.root(), writer.graph.root(), policy)
+    }
+
+    pub(crate) fn validate(&self, body: &[u8]) -> Result<(), Violation> {
+        let document =
+            JsonText::parse(body).map_err(|error| Violation::new(format!("expected JSON: {error}")))?;
+        if self.validator.is_valid(document.root()) {
+            return Ok(());
+        }
+        // The validator's own errors list every failure of every alternative, which can take exponential time and memory.
+        Err(evaluate::find_violation(self.graph.root(), document.root(), body.len())
+            .unwrap_or_else(|| Violation::new("expected a value that matches the schema")))
+    }
+
+    pub(crate) fn to_json(&self, body: &[u8]) -> Result<String, Violation> {
+        self.validate(body)?;
+        Ok(text::minify(&String::from_utf8_lossy(body)))
+    }
+}
+
+/// Checks a schema against its meta-schema, and compiles it. Formats and content types are annotations in all drafts.
+fn compile(
+    document: &Value,
+    draft: Draft,
+    registry: &Registry<'_>,
+) -> Result<Validator<JsonText>, SchemaError> {
+    let mut options = jsonschema::options_for::<JsonText>()
+        .offline()
+        .with_draft(draft)
+        .with_base_uri(ROOT_URI)
+        .with_registry(registry)
+        .with_pattern_options(pattern::options(pattern::MAX_LARGE_BYTES))
+        .should_validate_formats(false)
+        .without_content_media_type_support("application/json");
+    for encoding in ["base64", "base64url", "base32", "base32hex", "base16"] {
+        options = options.without_content_encoding_support(encoding);
+    }
+    options.build(document).map_err(|error| {
+        SchemaError(format!(
+            "invalid JSON Schema at #{}: {}",
+            text::excerpt(error.instance_path().as_str()),
+            text::excerpt(&error.masked_with(text::excerpt(&error.instance().to_string())).to_string())
+        ))
+    })
+}

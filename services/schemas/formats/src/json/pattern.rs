@@ -1,0 +1,104 @@
+//! Regular expressions that match in linear time, and the limits on their number and size.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use jsonschema::{PatternOptions, Regex, Validator};
+use serde_json::{Value, json};
+
+use super::text::quote;
+use crate::error::SchemaError;
+
+/// Maximum number of different patterns in a schema and its dependencies.
+const MAX_PATTERNS: usize = 500;
+const MAX_SOURCE_BYTES: usize = 8 * 1024;
+/// Maximum compiled size of a pattern, except for [`MAX_LARGE_PATTERNS`] of them.
+const MAX_SMALL_BYTES: usize = 64 * 1024;
+pub(super) const MAX_LARGE_BYTES: usize = 2 * 1024 * 1024;
+const MAX_LARGE_PATTERNS: usize = 8;
+/// Size of a pattern's cache of matching states, on each thread.
+const CACHE_BYTES: usize = 256 * 1024;
+
+pub(super) fn options(max_compiled_bytes: usize) -> PatternOptions<Regex> {
+    PatternOptions::regex().size_limit(max_compiled_bytes).dfa_size_limit(CACHE_BYTES)
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Pattern {
+    pub(super) source: Arc<str>,
+    matcher: Arc<Validator>,
+}
+
+impl PartialEq for Pattern {
+    fn eq(&self, other: &Self) -> bool {
+        self.source == other.source
+    }
+}
+
+impl Pattern {
+    fn compile(source: &str, max_compiled_bytes: usize) -> Option<Self> {
+        let options = jsonschema::options().with_pattern_options(options(max_compiled_bytes));
+        let matcher = options.build(&json!({ "pattern": source })).ok()?;
+        Some(Self { source: source.into(), matcher: Arc::new(matcher) })
+    }
+
+    pub(super) fn matches(&self, text: &str) -> bool {
+        self.matcher.is_valid(&Value::from(text))
+    }
+
+    /// Returns false only if no string matches both patterns.
+    pub(super) fn may_overlap(&self, other: &Self) -> bool {
+        let (own, other) = (self.literal_prefix(), other.literal_prefix());
+        own.starts_with(other) || other.starts_with(own)
+    }
+
+    /// Returns text with which every matching string starts.
+    fn literal_prefix(&self) -> &str {
+        let Some(rest) = self.source.strip_prefix('^').filter(|rest| !rest.contains('|')) else { return "" };
+        let length =
+            rest.bytes().take_while(|byte| byte.is_ascii_alphanumeric() || b"_-".contains(byte)).count();
+        let last_is_optional = rest[length..].starts_with(['?', '*', '{', '+']);
+        &rest[..length.saturating_sub(usize::from(last_is_optional))]
+    }
+}
+
+/// The patterns of one schema.
+#[derive(Default)]
+pub(super) struct Patterns {
+    compiled: HashMap<String, Pattern>,
+    large_count: usize,
+}
+
+impl Patterns {
+    pub(super) fn compile(&mut self, source: &str) -> Result<Pattern, SchemaError> {
+        if let Some(pattern) = self.compiled.get(source) {
+            return Ok(pattern.clone());
+        }
+        let unsupported =
+            |reason: &str| SchemaError(format!("unsupported pattern {}: {reason}", quote(source)));
+        if self.compiled.len() == MAX_PATTERNS {
+            return Err(unsupported(&format!("a schema may have at most {MAX_PATTERNS} different patterns")));
+        }
+        if source.len() > MAX_SOURCE_BYTES {
+            return Err(unsupported(&format!("a pattern may have at most {MAX_SOURCE_BYTES} bytes")));
+        }
+        let mut pattern = Pattern::compile(source, MAX_SMALL_BYTES);
+        if pattern.is_none() && self.large_count < MAX_LARGE_PATTERNS {
+            self.large_count += 1;
+            pattern = Pattern::compile(source, MAX_LARGE_BYTES);
+        }
+        let pattern = pattern.ok_or_else(|| unsupported(rejection_reason(source)))?;
+        self.compiled.insert(source.to_owned(), pattern.clone());
+        Ok(pattern)
+    }
+}
+
+fn rejection_reason(source: &str) -> &'static str {
+    if ["(?=", "(?!", "(?<=", "(?<!"].iter().any(|opening| source.contains(opening)) {
+        "look-ahead and look-behind cannot be matched in linear time; combine simpler patterns with allOf and not"
+    } else if source.as_bytes().windows(2).any(|pair| matches!(pair, [b'\\', b'1'..=b'9' | b'k'])) {
+        "backreferences cannot be matched in linear time; remove them"
+    } else {
+        "it is not a valid regular expression, or it is too large; use maxLength instead of large repetition counts"
+    }
+}

@@ -41,6 +41,8 @@ pub const PURE_CORES: &[&str] = &[
     "services/replication/mirror/src/window",
     "services/replication/metadata/src/members",
     "services/replication/metadata/src/reconcile",
+    "services/replication/region/src/auto_restore/decision",
+    "services/schemas/store/src",
     "services/replication/metadata/src/machine",
     "services/replication/metadata/src/catalog",
     "services/replication/metadata/src/placement",

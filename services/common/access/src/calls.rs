@@ -116,10 +116,13 @@ mod tests {
     /// count as reads.
     #[test]
     fn audits_all_calls_except_queries_and_data_path() {
-        const UNAUDITED_VERBS: [&str; 15] = [
+        const UNAUDITED_VERBS: [&str; 18] = [
             "Get",
             "Preview",
             "List",
+            "Lookup",
+            "Decode",
+            "Export",
             "Digest",
             "Check",
             "WhoAmI",

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::HandshakeKind;
+use rustls::{HandshakeKind, ServerConfig};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsStream};
@@ -35,6 +35,8 @@ pub struct ServerTls {
     audience: ListenerAudience,
     store: Arc<CertificateStore>,
     allows_plaintext: bool,
+    /// Whether to negotiate HTTP/1.1 instead of the audience's protocols.
+    is_http1: bool,
 }
 
 impl ServerTls {
@@ -52,7 +54,7 @@ impl ServerTls {
     ) -> Result<Self, TlsError> {
         let store = Arc::new(CertificateStore::read(TlsRole::Listener(audience), files)?);
         store.warn_if_invalid();
-        Ok(Self { audience, store, allows_plaintext })
+        Ok(Self { audience, store, allows_plaintext, is_http1: false })
     }
 
     /// Checks that a peer that trusts the CAs in `files` would accept a listener that uses `files`.
@@ -69,7 +71,14 @@ impl ServerTls {
             audience,
             store: Arc::new(CertificateStore::empty(TlsRole::Listener(audience))),
             allows_plaintext: true,
+            is_http1: false,
         }
+    }
+
+    /// Negotiates HTTP/1.1, for a listener that shares the certificates of a gRPC listener.
+    #[must_use]
+    pub fn for_http1(self) -> Self {
+        Self { is_http1: true, ..self }
     }
 
     /// Performs the handshake, or detects a plaintext client. A rejected client is told why if its protocol allows, and
@@ -105,6 +114,11 @@ impl ServerTls {
         let speaks_tls =
             first_bytes.first().ok_or(TlsError::ConnectionClosed)? == &TLS_HANDSHAKE_CONTENT_TYPE;
         let config = match (&loaded_config.server_config, speaks_tls) {
+            (Some(config), true) if self.is_http1 => {
+                let mut config = ServerConfig::clone(config);
+                config.alpn_protocols = vec![b"http/1.1".to_vec()];
+                Arc::new(config)
+            }
             (Some(config), true) => config.clone(),
             (_, false) if self.allows_plaintext => return Ok(MaybeTlsStream::plain_from_read_ahead(io)),
             (_, speaks_tls) => {

@@ -6,6 +6,8 @@
 //! node that may hold data or know another voter set, so that data is not abandoned merely because its node is
 //! unreachable.
 
+mod decision;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,7 +15,6 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use futures::future::{join_all, select_ok};
 use meridian_metadata::catalog::{Catalog, Change, Command, NodeRow, PastIncarnation, RestoreRegion};
-use meridian_metadata::reconcile::{required_restore, required_shard_restore};
 use meridian_metadata::{CatalogHandle, PlacementHandle, Role};
 use meridian_types::{Clock, ClusterUuid, NodeId, RegionName, Seq, ShardId, listed};
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
@@ -21,6 +22,7 @@ use meridian_wire::{CLUSTER_METADATA_KEY, NODE_METADATA_KEY, v1};
 use tonic::Request;
 use tonic::transport::Endpoint;
 
+use self::decision::{required_restore, required_shard_restore};
 use crate::region::Region;
 
 const RESTORE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,6 +1,6 @@
 //! The rules of each command. They follow Confluent's Schema Registry.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use meridian_types::{StreamId, Timestamp};
@@ -68,8 +68,9 @@ impl Draft {
             )));
         }
         let number = if number == 0 { next_number } else { number };
-        let id = if id == 0 { self.choose_id(&subject, &schema) } else { id };
-        let added = self.add(subject, number, StoredSchema { id, ..schema }, false, self.now)?;
+        let (id, assigned_at) =
+            if id == 0 { (self.choose_id(&subject, &schema), self.now) } else { (id, Timestamp(0)) };
+        let added = self.add(subject, number, StoredSchema { id, assigned_at, ..schema }, false, self.now)?;
         Ok(v1::SchemaReply { changes: added.into(), version: number, ..Default::default() })
     }
 
@@ -86,6 +87,7 @@ impl Draft {
         for row in rows {
             let subject = Subject::parse(&row.subject)?;
             let schema = StoredSchema::from_wire(subject.context(), row.id, row.schema.unwrap_or_default())?;
+            let schema = StoredSchema { assigned_at: Timestamp(0), ..schema };
             let registered_at =
                 if row.registered_at_ms == 0 { self.now } else { Timestamp(row.registered_at_ms) };
             changes += u32::from(self.add(subject, row.version, schema, row.deleted, registered_at)?);
@@ -149,7 +151,11 @@ impl Draft {
     fn delete(&mut self, deletion: &v1::SchemaDeletion) -> Result<v1::SchemaReply, RegistryError> {
         let subject = Subject::parse(&deletion.subject)?;
         let versions = versions_to_delete(&self.schemas, &subject, deletion.version, deletion.permanent)?;
-        if !versions.iter().map(|version| &version.revision).eq(&deletion.expected_revisions) {
+        if !versions.iter().map(|version| &version.revision).eq(&deletion.expected_revisions)
+            || deletion
+                .expected_removals
+                .is_some_and(|expected| expected != schemas_only_in(&self.schemas, &versions).len() as u64)
+        {
             return Err(conflict_error(&subject));
         }
         for version in &versions {
@@ -279,6 +285,22 @@ pub fn versions_to_delete(
         )));
     }
     Ok(versions)
+}
+
+/// Returns the schemas that no version other than `versions` has. A permanent deletion removes them.
+pub fn schemas_only_in<'a>(
+    schemas: &TenantSchemas,
+    versions: &'a [Arc<Version>],
+) -> Vec<&'a Arc<StoredSchema>> {
+    let revisions: BTreeSet<u64> = versions.iter().map(|version| version.revision).collect();
+    let distinct: BTreeMap<u64, &Arc<StoredSchema>> =
+        versions.iter().map(|version| (version.schema.revision, &version.schema)).collect();
+    distinct
+        .into_values()
+        .filter(|schema| {
+            schemas.versions_with_schema(schema).all(|other| revisions.contains(&other.revision))
+        })
+        .collect()
 }
 
 /// Checks that the subject's mode allows a registration with this id, which is 0 if the registry is to assign one.

@@ -5,6 +5,9 @@ use meridian_wire::{ApiError, Reason};
 /// The key of the error detail that contains the [`ErrorCode`]'s number.
 pub const REGISTRY_CODE_DETAIL_KEY: &str = "registry_code";
 
+/// Messages can quote a schema, but must fit in the headers of a gRPC response.
+const MAX_MESSAGE_BYTES: usize = 1500;
+
 /// The kind of a [`RegistryError`]. Its number is the `error_code` of Confluent's REST API.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ErrorCode {
@@ -45,7 +48,12 @@ impl ErrorCode {
     }
 
     pub fn error(self, message: impl Into<String>) -> RegistryError {
-        RegistryError { code: self, message: message.into() }
+        let mut message: String = message.into();
+        if message.len() > MAX_MESSAGE_BYTES {
+            message.truncate(message.floor_char_boundary(MAX_MESSAGE_BYTES));
+            message.push('…');
+        }
+        RegistryError { code: self, message }
     }
 }
 

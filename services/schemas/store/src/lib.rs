@@ -12,11 +12,13 @@ mod subject;
 mod tenant;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
-pub use changes::{check_registration_mode, versions_to_delete};
+pub use changes::{check_registration_mode, schemas_only_in, versions_to_delete};
 pub use error::{ErrorCode, REGISTRY_CODE_DETAIL_KEY, RegistryError};
 pub use rows::{Digest, Reference, StoredSchema, Version};
 pub use settings::SettingsLevel;
 pub use store::SchemaStore;
 pub use subject::{ANY_SUBJECT, DEFAULT_CONTEXT, Subject, split_context};
 pub use tenant::TenantSchemas;
+pub use transfer::{Transfer, VersionKey, import_batches, referenced_versions, version_key, with_references};

@@ -28,6 +28,8 @@ pub struct StoredSchema {
     pub text: Arc<str>,
     pub references: Vec<Reference>,
     pub metadata_json: String,
+    /// When the registry assigned the id. 0 if the id was imported, so that events of any age may use it.
+    pub assigned_at: Timestamp,
     /// Revision of the version with which the schema was added. No other schema in the cluster ever has it, and the
     /// schema's dependencies never change, so it can key a cache of parsed schemas.
     pub revision: u64,
@@ -96,6 +98,7 @@ impl StoredSchema {
             text: std::str::from_utf8(&wire.text).map_err(|_| malformed("text"))?.into(),
             references: references.collect::<Result<_, _>>()?,
             metadata_json: wire.metadata_json,
+            assigned_at: Timestamp(wire.assigned_at_ms),
             revision: wire.revision,
         })
     }
@@ -109,6 +112,7 @@ impl StoredSchema {
             fingerprint: Bytes::copy_from_slice(&self.fingerprint),
             guid: Bytes::copy_from_slice(&self.guid),
             revision: self.revision,
+            assigned_at_ms: self.assigned_at.0,
         }
     }
 

@@ -1,6 +1,6 @@
 //! The registry's state for all tenants, and its size limits.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use meridian_types::{StreamId, TenantId, Timestamp};
 use meridian_wire::v1;
@@ -8,6 +8,7 @@ use rpds::RedBlackTreeMapSync;
 
 use crate::changes::Draft;
 use crate::error::{ErrorCode, RegistryError};
+use crate::rows::Version;
 use crate::tenant::TenantSchemas;
 
 const MIB: usize = 1024 * 1024;
@@ -40,7 +41,7 @@ impl SchemaStore {
     /// Iterates over the stored versions with a higher revision, in the order in which they were added. A version comes
     /// after those that it references.
     pub fn versions_added_after(&self, revision: u64) -> impl Iterator<Item = v1::StoredSchemaVersion> {
-        let mut versions = Vec::new();
+        let mut versions: Vec<(TenantId, &Arc<Version>)> = Vec::new();
         for (tenant, schemas) in &self.tenants {
             versions.extend(schemas.versions_added_after(revision).map(|version| (*tenant, version)));
         }
@@ -82,7 +83,7 @@ impl SchemaStore {
     }
 
     /// Checks the size limits for a tenant whose size changes from `old_bytes` to `new_bytes`.
-    pub(crate) fn check_growth(&self, old_bytes: usize, new_bytes: usize) -> Result<(), RegistryError> {
+    fn check_growth(&self, old_bytes: usize, new_bytes: usize) -> Result<(), RegistryError> {
         let total_bytes = self.stored_bytes - old_bytes + new_bytes;
         for (holder, bytes, limit) in
             [("tenant", new_bytes, MAX_TENANT_BYTES), ("cluster", total_bytes, MAX_TOTAL_BYTES)]

@@ -204,6 +204,12 @@ impl Gateway {
                     summary.target.insert_str(0, principal.tenant_name.as_str());
                 }
             }
+            RequestResource::Subject(tenant, subject) => {
+                let principal = self.admit_subject(tenant, subject)?;
+                if tenant.is_empty() {
+                    summary.target.insert_str(0, principal.tenant_name.as_str());
+                }
+            }
             // The request may omit the tenant, but the audit record always names it.
             RequestResource::Stream(stream) => {
                 let (principal, name) = self.authorize_stream(stream.as_ref())?;

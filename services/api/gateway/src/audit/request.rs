@@ -319,6 +319,7 @@ mod tests {
                 RequestResource::Tenant(_) => scope == Scope::Tenant,
                 RequestResource::Stream(_) => scope == Scope::Stream,
                 RequestResource::Group(..) => scope == Scope::Group,
+                RequestResource::Subject(..) => scope == Scope::Subject,
                 RequestResource::Grant(_) => scope == Scope::Grant,
                 RequestResource::Organisation(_) => scope == Scope::Owned,
             };

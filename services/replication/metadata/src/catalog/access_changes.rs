@@ -150,6 +150,7 @@ impl Catalog {
         self.tenant_ids_by_name.remove_mut(name);
         self.access.remove_tenant(name);
         self.share_groups.remove_tenant(id);
+        self.schemas.remove_tenant(id);
         self.billing.remove_tenant_quota(id);
         self.billing.remove_tenant_membership(id, now);
         let row = TenantRow { id, name: name.clone(), shards: None };

@@ -24,6 +24,7 @@ use super::regions::change_region;
 use super::removal::remove_region;
 use super::reply::{Outcome, Reply};
 use super::rows::{NodeRow, RegionRow, StreamRow, StreamSettings, TenantRow};
+use super::schemas::change_schemas;
 use super::shard_set_changes::{
     assign_shards, finish_draining, record_erasure, restrict_tenant, set_default_shard_count,
     settle_shard_sets, update_stream_set,
@@ -52,6 +53,7 @@ fn required_feature_level(change: &Change) -> FeatureLevel {
         Change::Region(_) | Change::RemoveRegion(..) => FeatureLevel::V0_3,
         Change::UpdateLink(_) => FeatureLevel::V0_3,
         Change::ShardSets(_) => FeatureLevel::V0_3,
+        Change::Schemas(_) => FeatureLevel::V0_3,
         Change::Genesis(_)
         | Change::DeleteStream(_)
         | Change::RegisterNode(_)
@@ -150,6 +152,7 @@ impl Catalog {
             Change::ChangeAccess(change) => self.change_access(change, at),
             Change::Audit(change) => apply_audit_change(self, change, at),
             Change::Billing(change) => change_billing(self, *change, at),
+            Change::Schemas(command) => change_schemas(self, *command, at),
             Change::RaiseFeatureLevel(level) => self.raise_feature_level(level),
         }
     }
@@ -341,6 +344,7 @@ impl Catalog {
         self.streams.remove_mut(&id);
         self.trim_cursors.remove_mut(&id);
         self.trim_times.remove_mut(&id);
+        self.schemas.remove_stream(stream.tenant, id);
         if let Some(ids_by_name) = self.stream_ids_by_name.get(&stream.tenant) {
             let ids_by_name = ids_by_name.remove(&stream.name);
             if ids_by_name.is_empty() {

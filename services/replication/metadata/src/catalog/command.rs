@@ -87,11 +87,13 @@ pub enum Change {
     Audit(AuditChange),
     /// Changes billing terms, or issues invoices.
     Billing(Box<v1::CatalogBilling>),
+    /// Changes schemas, their settings, or a stream's contract.
+    Schemas(Box<v1::SchemaCommand>),
     /// Enables the commands of the next feature level.
     RaiseFeatureLevel(u32),
 }
 
-/// Implementing `Eq` is sound because the billing messages contain no floats.
+/// Implementing `Eq` is sound because the billing and schema messages contain no floats.
 impl Eq for Change {}
 
 impl Change {

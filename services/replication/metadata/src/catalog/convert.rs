@@ -79,6 +79,7 @@ impl From<&Command> for v1::CatalogCommand {
             Change::RemoveRegion(region, step) => WireChange::RemoveRegion(removal_to_wire(*region, step)),
             Change::Audit(change) => WireChange::Audit(change.into()),
             Change::Billing(change) => WireChange::Billing(v1::CatalogBilling::clone(change)),
+            Change::Schemas(change) => WireChange::ChangeSchemas(v1::SchemaCommand::clone(change)),
             Change::RaiseFeatureLevel(level) => {
                 WireChange::RaiseFeatureLevel(v1::CatalogRaiseFeatureLevel { level: *level })
             }
@@ -157,6 +158,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
             }
             WireChange::Audit(change) => Change::Audit(change.try_into()?),
             WireChange::Billing(change) => Change::Billing(Box::new(change)),
+            WireChange::ChangeSchemas(change) => Change::Schemas(Box::new(change)),
             WireChange::RaiseFeatureLevel(raise) => Change::RaiseFeatureLevel(raise.level),
         };
         Ok(Self {
@@ -489,6 +491,7 @@ impl From<&Outcome> for v1::CatalogReply {
                     first_number: first_invoice_number,
                 })
             }
+            Outcome::SchemasChanged(reply) => WireReply::SchemasChanged(*reply),
             Outcome::FeatureLevelRaised(level) => {
                 WireReply::FeatureLevelRaised(v1::CatalogFeatureLevelRaised { level: *level })
             }
@@ -548,6 +551,7 @@ pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, CatalogEr
             revision,
             first_number: first_invoice_number,
         }) => Outcome::BillingChanged { changed, revision, first_invoice_number },
+        WireReply::SchemasChanged(reply) => Outcome::SchemasChanged(reply),
         WireReply::FeatureLevelRaised(raised) => Outcome::FeatureLevelRaised(raised.level),
     }))
 }

@@ -63,6 +63,7 @@ impl From<CatalogError> for ApiError {
             | CatalogErrorCode::FactsFull
             | CatalogErrorCode::StreamProtected
             | CatalogErrorCode::ShardSet
+            | CatalogErrorCode::SchemaRegistry
             | CatalogErrorCode::AuditFull => Reason::CatalogRefused,
         };
         Self { metadata: error.details, ..Self::new(reason, error.message) }

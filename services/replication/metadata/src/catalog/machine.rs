@@ -10,7 +10,7 @@ use super::command::Command;
 use super::convert::{reply_from_wire, reply_to_wire};
 use super::reply::Reply;
 use super::state::Catalog;
-use super::{MAX_BILLING_COMMAND_BYTES, MAX_FEATURE_LEVEL};
+use super::{MAX_BILLING_COMMAND_BYTES, MAX_FEATURE_LEVEL, MAX_SCHEMA_COMMAND_BYTES};
 use crate::machine::{MAX_COMMAND_BYTES, StateMachine, UnsupportedError};
 
 impl Command {
@@ -36,6 +36,7 @@ fn decode_command(command: &[u8]) -> Result<v1::CatalogCommand, UnsupportedError
         Some(Change::ChangeAccess(access)) => access.change.is_some(),
         Some(Change::Audit(audit)) => audit.change.is_some(),
         Some(Change::Billing(billing)) => billing.change.is_some(),
+        Some(Change::ChangeSchemas(schemas)) => schemas.change.is_some(),
         change => change.is_some(),
     };
     if !is_known_change {
@@ -56,6 +57,7 @@ impl StateMachine for Catalog {
     fn max_command_bytes(command: &[u8]) -> usize {
         match decode_command(command).map(|command| command.change) {
             Ok(Some(Change::Billing(_))) => MAX_BILLING_COMMAND_BYTES,
+            Ok(Some(Change::ChangeSchemas(_))) => MAX_SCHEMA_COMMAND_BYTES,
             _ => MAX_COMMAND_BYTES,
         }
     }

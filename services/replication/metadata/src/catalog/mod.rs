@@ -1,4 +1,4 @@
-//! The catalog state machine: regions, nodes, tenants, streams, access control and billing terms.
+//! The catalog state machine: regions, nodes, tenants, streams, access control, billing terms and schemas.
 //!
 //! It applies commands in Raft order and returns a reply for each. It must not do I/O, read a clock or use randomness,
 //! so times and request ids are fields of the commands. The maps are persistent, so a reader can keep its version
@@ -36,6 +36,7 @@ mod reply;
 mod restore;
 mod retention;
 mod rows;
+mod schemas;
 mod shard_set_changes;
 mod shard_set_rows;
 mod shard_set_wire;
@@ -76,6 +77,7 @@ pub use rows::{
     NodeRow, RegionRetention, RegionRow, ServiceAccountRow, StreamDeletion, StreamRow, StreamSettings,
     TenantRow,
 };
+pub use schemas::MAX_SCHEMA_COMMAND_BYTES;
 pub use shard_set_changes::check_set_history;
 pub use shard_set_rows::{Membership, SetUsers, ShardSetRow};
 pub use shard_set_wire::ShardSetChange;

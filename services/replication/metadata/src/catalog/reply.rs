@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use meridian_types::{ClusterUuid, NodeId, StreamId};
+use meridian_wire::v1;
 
 use super::error::CatalogError;
 use super::rows::{NodeRow, RegionRow, StreamRow};
@@ -52,6 +53,7 @@ pub enum Outcome {
         /// consecutively.
         first_invoice_number: u64,
     },
+    SchemasChanged(v1::SchemaReply),
     /// Contains the cluster's feature level after the command.
     FeatureLevelRaised(u32),
 }

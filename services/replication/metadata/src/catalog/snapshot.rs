@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use meridian_schema_store::SchemaStore;
 use meridian_types::{ClusterUuid, DiskUuid, NodeId, Timestamp};
 use meridian_wire::v1;
 use prost::Message as _;
@@ -60,6 +61,7 @@ impl Catalog {
             links: self.links.to_wire(),
             shard_sets: sets_to_wire(&self.shard_sets),
             billing: billing::to_snapshot(&self.billing),
+            schemas: self.schemas.to_snapshot(),
             ..v1::CatalogState::default()
         };
         access_wire::write_access_to_snapshot(&self.access, &mut wire_state);
@@ -91,6 +93,7 @@ impl Catalog {
         };
         catalog.access = access_wire::read_snapshot(&mut state).map_err(to_unsupported_error)?;
         catalog.billing = billing::from_snapshot(state.billing).map_err(to_unsupported_error)?;
+        catalog.schemas = SchemaStore::from_snapshot(state.schemas).map_err(|e| damaged_error(&e.message))?;
         if !state.cluster_uuid.is_empty() {
             let cluster =
                 Uuid::parse_str(&state.cluster_uuid).map_err(|_| damaged_error("invalid cluster UUID"))?;

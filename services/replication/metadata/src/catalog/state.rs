@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use meridian_access::{AUDIT_STREAM, USAGE_STREAM};
+use meridian_schema_store::SchemaStore;
 use meridian_types::{
     ClusterUuid, Cursor, DiskUuid, NodeId, RegionId, RegionName, StreamId, StreamName, TenantId, TenantName,
     Timestamp,
@@ -55,6 +56,7 @@ pub struct Catalog {
     pub(crate) share_groups: ShareGroups,
     pub(crate) links: Links,
     pub(crate) shard_sets: ShardSets,
+    pub(crate) schemas: SchemaStore,
     /// Total number of partitions in each tenant's streams.
     pub(crate) partition_counts: RedBlackTreeMapSync<TenantId, u64>,
     pub(crate) next_stream_id: u64,
@@ -77,6 +79,11 @@ pub(crate) struct RecordedReply {
 }
 
 impl Catalog {
+    /// The schema registry and the streams' contracts.
+    pub fn schemas(&self) -> &SchemaStore {
+        &self.schemas
+    }
+
     /// The stored settings of Kafka share groups.
     pub fn share_groups(&self) -> &ShareGroups {
         &self.share_groups

@@ -14,6 +14,8 @@ mod region_restore;
 mod removal;
 #[path = "retention_tests.rs"]
 mod retention;
+#[path = "schemas_tests.rs"]
+mod schema_registry;
 #[path = "shard_set_tests.rs"]
 mod shard_sets;
 

@@ -4,7 +4,5 @@
 //! The rules must not do I/O, read a clock or use randomness.
 
 mod nodes;
-mod restore;
 
 pub use nodes::{RequiredNodeChanges, check_removal, required_node_changes};
-pub use restore::{required_restore, required_shard_restore};

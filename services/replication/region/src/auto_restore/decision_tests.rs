@@ -1,19 +1,43 @@
 //! Tests of when a region needs a restore and which nodes count as lost.
 
-use meridian_types::{Origin, RegionId, ShardId, ShardNo, Timestamp};
+use meridian_metadata::catalog::{Change, Command, Genesis, MAX_FEATURE_LEVEL, NodeRow, RegionRow};
+use meridian_metadata::placement::{self, Bootstrap, JoinRequest};
+use meridian_types::{ClusterUuid, Origin, RegionId, ShardId, ShardNo, Timestamp};
 
 use super::*;
-use crate::catalog::{Change, Command, NodeRow};
-use crate::placement::{self, Bootstrap, JoinRequest};
-use crate::tests_support::{TEST_CLUSTER_UUID, genesis, node_row};
+
+fn cluster_uuid() -> ClusterUuid {
+    "00000000-0000-0000-0000-0000000000c1".parse().unwrap()
+}
+
+fn node_row(id: u32, region: u16) -> NodeRow {
+    NodeRow {
+        id: NodeId(id),
+        region: RegionId(region),
+        disk: format!("00000000-0000-0000-0000-{id:012}").parse().unwrap(),
+        peer_address: format!("127.0.0.1:{}", 7000 + id),
+        client_address: format!("http://127.0.0.1:{}", 8000 + id),
+        max_feature_level: MAX_FEATURE_LEVEL,
+        added_after_genesis: false,
+        replaces: None,
+    }
+}
 
 fn command_at(ms: u64, change: Change) -> Command {
     Command::new(Timestamp(ms), change)
 }
 
 fn bootstrapped_catalog() -> Catalog {
+    let region_row =
+        |id: u16| RegionRow::first_incarnation(RegionId(id), RegionName::new(format!("r{id}")).unwrap(), 16);
+    let genesis = Genesis {
+        cluster: cluster_uuid(),
+        feature_level: MAX_FEATURE_LEVEL,
+        regions: vec![region_row(1), region_row(2)],
+        nodes: vec![node_row(1, 1), node_row(2, 2)],
+    };
     let mut catalog = Catalog::default();
-    catalog.apply(command_at(1, Change::Genesis(genesis(&[1, 2])))).unwrap();
+    catalog.apply(command_at(1, Change::Genesis(genesis))).unwrap();
     catalog
 }
 
@@ -170,7 +194,7 @@ fn restores_if_only_a_shard_lost_majority() {
             Some(_) => placement.apply_change(placement::PlacementChange::JoinNode(join_request)).unwrap(),
             None => {
                 let bootstrap = Bootstrap {
-                    cluster: TEST_CLUSTER_UUID,
+                    cluster: cluster_uuid(),
                     region: RegionId(1),
                     replication_factor: 3,
                     nodes: vec![join_request],

@@ -2,11 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use meridian_metadata::QuorumStatus;
+use meridian_metadata::catalog::{Catalog, RestoreRegion};
+use meridian_metadata::placement::Placement;
 use meridian_types::{NodeId, RegionName};
-
-use crate::catalog::{Catalog, RestoreRegion};
-use crate::members::QuorumStatus;
-use crate::placement::Placement;
 
 /// Returns the restore command that the region needs if a majority of its voters were replaced. The command's
 /// `past_incarnations` is left empty. `statuses` must come from *every* remaining node, because any one node may know
@@ -99,5 +98,5 @@ pub fn required_shard_restore(
 }
 
 #[cfg(test)]
-#[path = "restore_tests.rs"]
+#[path = "decision_tests.rs"]
 mod tests;

@@ -1,0 +1,175 @@
+//! A schema from a request, parsed and with its references resolved.
+
+use std::collections::BTreeSet;
+
+use md5::{Digest as _, Md5};
+use meridian_schema::{MAX_SCHEMA_BYTES, Schema};
+use meridian_schema_store::{Digest, ErrorCode, Reference, RegistryError, Subject, TenantSchemas};
+use meridian_wire::{Message as _, v1};
+
+use crate::convert::{dependencies_to_wire, parse_schema, to_format};
+
+/// Maximum number of schemas that a schema references, directly or indirectly.
+const MAX_DEPENDENCIES: usize = 500;
+/// Size limit of all of a schema's dependencies, so that a response with them fits gRPC's default limit of 4 MiB.
+const MAX_DEPENDENCY_BYTES: usize = 2 * 1024 * 1024;
+const MAX_REFERENCE_NAME_BYTES: usize = 512;
+const MAX_METADATA_BYTES: usize = 64 * 1024;
+
+/// How a request's schema is read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ParseOptions {
+    pub normalize: bool,
+    /// Whether references may lead to soft-deleted versions.
+    pub include_deleted: bool,
+}
+
+/// A valid schema that may or may not be registered.
+pub(crate) struct Candidate {
+    pub schema: Schema,
+    /// Covers the format, the schema's identity, its references and its metadata.
+    pub fingerprint: Digest,
+    /// The revision of each referenced version.
+    pub reference_revisions: Vec<u64>,
+    format: v1::SchemaFormat,
+    references: Vec<v1::SchemaReference>,
+    metadata_json: String,
+}
+
+impl Candidate {
+    pub fn parse(
+        schemas: &TenantSchemas,
+        subject: &Subject,
+        definition: Option<&v1::SchemaDefinition>,
+        options: ParseOptions,
+    ) -> Result<Self, RegistryError> {
+        let definition = definition.ok_or_else(|| invalid("the request does not contain a schema"))?;
+        let format = match v1::SchemaFormat::try_from(definition.format) {
+            Ok(v1::SchemaFormat::Unspecified) => v1::SchemaFormat::Avro,
+            Ok(format) => format,
+            Err(_) => return Err(invalid("unknown format; expected Avro, Protobuf or JSON Schema")),
+        };
+        let metadata_json = canonical_metadata(&definition.metadata_json)?;
+        let (references, reference_revisions) =
+            resolve_references(schemas, subject, format, &definition.references, options.include_deleted)?;
+        let dependencies = collect_dependencies(schemas, &references)?;
+        let mut schema = parse_schema(format, &definition.text, &dependencies)?;
+        if options.normalize {
+            schema = parse_schema(format, &schema.normalized(), &dependencies)?;
+        }
+        // The source that is generated from a Protobuf descriptor can be larger than the descriptor.
+        if schema.text().len() > MAX_SCHEMA_BYTES {
+            return Err(invalid(&format!(
+                "its source has more than {MAX_SCHEMA_BYTES} bytes; split it into schemas that reference each other"
+            )));
+        }
+
+        let references: Vec<v1::SchemaReference> = references.iter().map(Reference::to_wire).collect();
+        let mut identity = v1::SchemaDefinition {
+            format: format.into(),
+            text: schema.identity(),
+            references: references.clone(),
+            metadata_json: metadata_json.clone(),
+        };
+        identity.references.sort_by(|left, right| left.name.cmp(&right.name));
+        let fingerprint = Md5::digest(identity.encode_to_vec()).into();
+        Ok(Self { schema, fingerprint, reference_revisions, format, references, metadata_json })
+    }
+
+    /// Returns the schema for a command. Its GUID defaults to the fingerprint.
+    pub fn into_stored(self, guid: Option<Digest>) -> v1::StoredSchema {
+        v1::StoredSchema {
+            format: self.format.into(),
+            text: self.schema.text().to_owned().into(),
+            references: self.references,
+            metadata_json: self.metadata_json,
+            fingerprint: self.fingerprint.to_vec().into(),
+            guid: guid.unwrap_or(self.fingerprint).to_vec().into(),
+            ..Default::default()
+        }
+    }
+}
+
+fn invalid(fault: &str) -> RegistryError {
+    ErrorCode::InvalidSchema.error(format!("invalid schema: {fault}"))
+}
+
+/// Returns the references with their version numbers filled in, and the revisions of those versions.
+fn resolve_references(
+    schemas: &TenantSchemas,
+    subject: &Subject,
+    format: v1::SchemaFormat,
+    requested: &[v1::SchemaReference],
+    include_deleted: bool,
+) -> Result<(Vec<Reference>, Vec<u64>), RegistryError> {
+    if requested.len() > MAX_DEPENDENCIES {
+        return Err(invalid(&format!(
+            "it has {} references, but the limit is {MAX_DEPENDENCIES}",
+            requested.len()
+        )));
+    }
+    let (mut references, mut revisions, mut names) = (Vec::new(), Vec::new(), BTreeSet::new());
+    for wire in requested {
+        let name = wire.name.as_str();
+        if name.is_empty() || name.len() > MAX_REFERENCE_NAME_BYTES || name.contains(char::is_control) {
+            return Err(invalid(&format!(
+                "the name of a reference must have 1 to {MAX_REFERENCE_NAME_BYTES} bytes and no control characters"
+            )));
+        }
+        let reference = Reference::from_wire(subject.context(), wire.clone())?;
+        let target = schemas
+            .require_version(&reference.subject, reference.version, include_deleted && reference.version != 0)
+            .map_err(|error| invalid(&format!("register the target of reference {name:?} first: {error}")))?;
+        if target.schema.format != format {
+            return Err(invalid(&format!(
+                "the target of reference {name:?} has the format {}, not {}",
+                to_format(target.schema.format),
+                to_format(format)
+            )));
+        }
+        let reference = Reference { version: target.number, ..reference };
+        if !names.insert(name) && !references.contains(&reference) {
+            return Err(invalid(&format!(
+                "it has two different references with the name {name:?}; remove one"
+            )));
+        }
+        references.push(reference);
+        revisions.push(target.revision);
+    }
+    Ok((references, revisions))
+}
+
+fn collect_dependencies(
+    schemas: &TenantSchemas,
+    references: &[Reference],
+) -> Result<Vec<v1::SchemaDependency>, RegistryError> {
+    let dependencies = schemas.dependencies(references);
+    let bytes: usize = dependencies.iter().map(|(name, schema)| name.len() + schema.text.len()).sum();
+    if dependencies.len() > MAX_DEPENDENCIES || bytes > MAX_DEPENDENCY_BYTES {
+        return Err(invalid(&format!(
+            "it depends on {} schemas with {bytes} bytes, but the limits are {MAX_DEPENDENCIES} schemas and \
+             {MAX_DEPENDENCY_BYTES} bytes; remove references",
+            dependencies.len()
+        )));
+    }
+    Ok(dependencies_to_wire(schemas, references))
+}
+
+/// Returns the metadata with sorted keys and without whitespace, or the empty string if there is none.
+fn canonical_metadata(json: &str) -> Result<String, RegistryError> {
+    if json.is_empty() {
+        return Ok(String::new());
+    }
+    let metadata =
+        (json.len() <= MAX_METADATA_BYTES).then(|| serde_json::from_str::<serde_json::Value>(json));
+    match metadata {
+        Some(Ok(serde_json::Value::Object(fields))) if fields.is_empty() => Ok(String::new()),
+        Some(Ok(mut metadata)) if metadata.is_object() => {
+            metadata.sort_all_objects();
+            Ok(metadata.to_string())
+        }
+        _ => {
+            Err(invalid(&format!("its metadata must be a JSON object of at most {MAX_METADATA_BYTES} bytes")))
+        }
+    }
+}

@@ -1,0 +1,112 @@
+//! Implements DecodePayloads: converts keys and values to JSON with the schemas that they name.
+
+use std::time::{Duration, Instant};
+
+use meridian_enforcement::{Part, Schemas, describe_id};
+use meridian_gateway::Gateway;
+use meridian_gateway::schemas::{sync_schemas, with_schemas, with_schemas_blocking};
+use meridian_schema::framing::{Payload, SchemaId};
+use meridian_schema_store::DEFAULT_CONTEXT;
+use meridian_types::StreamId;
+use meridian_wire::{ApiError, Reason, v1};
+
+const MAX_PAYLOADS: usize = 1000;
+/// Limit of the JSON in one response. With the errors, the response stays within gRPC's default limit of 4 MiB.
+const MAX_JSON_BYTES: usize = 3 * 1024 * 1024;
+const MAX_ERROR_BYTES: usize = 500;
+/// Payloads that are left after this time get an error.
+const DECODE_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(crate) async fn decode_payloads(
+    gateway: &Gateway,
+    request: v1::DecodePayloadsRequest,
+) -> Result<v1::DecodePayloadsResponse, ApiError> {
+    let (_, row) = gateway.stream(request.stream.as_ref()).await?;
+    let (stream, payloads) = (row.id, request.payloads);
+    if payloads.len() > MAX_PAYLOADS {
+        let message = format!("the request has {} payloads, but the limit is {MAX_PAYLOADS}", payloads.len());
+        return Err(ApiError::new(Reason::InvalidArgument, message));
+    }
+    let has_unknown_id = with_schemas(gateway, row.tenant, |schemas| {
+        payloads.iter().any(|encoded| {
+            let id = Payload::parse(&encoded.data, header_of(encoded)).ok().and_then(|payload| payload.id);
+            id.is_some_and(|id| schemas.resolve(context_of(schemas, stream, encoded), id).next().is_none())
+        })
+    });
+    let sync_error = if has_unknown_id { sync_schemas(gateway).await.err() } else { None };
+    let payloads = with_schemas_blocking(gateway, row.tenant, move |schemas| {
+        let deadline = Instant::now() + DECODE_TIMEOUT;
+        let mut decoder = Decoder { schemas, stream, sync_error, deadline, json_bytes_left: MAX_JSON_BYTES };
+        payloads.iter().map(|encoded| decoder.decode(encoded)).collect::<Vec<_>>()
+    })
+    .await?;
+    Ok(v1::DecodePayloadsResponse { payloads })
+}
+
+fn header_of(encoded: &v1::EncodedPayload) -> Option<&[u8]> {
+    (!encoded.schema_id_header.is_empty()).then_some(&encoded.schema_id_header[..])
+}
+
+/// Returns the context of a payload's schema id, which is that of the subject in the stream's contract.
+fn context_of<'a>(schemas: Schemas<'a>, stream: StreamId, encoded: &v1::EncodedPayload) -> &'a str {
+    let part = if encoded.is_key { Part::Key } else { Part::Value };
+    schemas.catalog.contract(stream).map_or(DEFAULT_CONTEXT, |contract| part.context(contract))
+}
+
+/// Decodes the payloads of one request.
+struct Decoder<'a> {
+    schemas: Schemas<'a>,
+    stream: StreamId,
+    /// Why this node may lack recent schemas.
+    sync_error: Option<ApiError>,
+    deadline: Instant,
+    json_bytes_left: usize,
+}
+
+impl Decoder<'_> {
+    fn decode(&mut self, encoded: &v1::EncodedPayload) -> v1::DecodedPayload {
+        let mut decoded = v1::DecodedPayload::default();
+        if let Err(mut error) = self.fill(encoded, &mut decoded) {
+            error.truncate(error.floor_char_boundary(MAX_ERROR_BYTES));
+            decoded.error = error;
+        }
+        decoded
+    }
+
+    fn fill(&mut self, encoded: &v1::EncodedPayload, decoded: &mut v1::DecodedPayload) -> Result<(), String> {
+        let payload = match Payload::parse(&encoded.data, header_of(encoded)) {
+            Ok(payload) => payload,
+            Err(violation) if header_of(encoded).is_some() => return Err(violation.reason),
+            // Short binary data, such as an integer key, can start like a schema id.
+            Err(_) => return Ok(()),
+        };
+        let Some(id) = payload.id else { return Ok(()) };
+        if let SchemaId::Number(number) = id {
+            decoded.schema_id = number;
+        }
+        let context = context_of(self.schemas, self.stream, encoded);
+        let Some((store, stored)) = self.schemas.resolve(context, id).next() else {
+            return Err(match &self.sync_error {
+                Some(error) => format!("{} not found: {}", describe_id(id), error.message),
+                None => format!("{} is not registered", describe_id(id)),
+            });
+        };
+        (decoded.schema_id, decoded.format) = (stored.id, stored.format.into());
+        if Instant::now() >= self.deadline {
+            return Err("the request took too long; decode fewer payloads at once".to_owned());
+        }
+        let schema = self.schemas.cache.compile(store, stored);
+        let schema = schema.map_err(|error| format!("schema {} cannot be compiled: {error}", stored.id))?;
+        let json = schema
+            .to_json(&payload)
+            .map_err(|violation| format!("the payload does not match schema {} {violation}", stored.id))?;
+        self.json_bytes_left = self.json_bytes_left.checked_sub(json.len()).ok_or_else(|| {
+            format!(
+                "the JSON of one response is limited to {} MiB; decode fewer payloads at once, or use `meridian consume`",
+                MAX_JSON_BYTES >> 20
+            )
+        })?;
+        decoded.json = json;
+        Ok(())
+    }
+}

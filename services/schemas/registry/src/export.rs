@@ -1,0 +1,38 @@
+//! Collects the streams and schemas of a tenant's AsyncAPI document.
+
+use meridian_gateway::Gateway;
+use meridian_schema_store::Subject;
+use meridian_wire::{ApiError, v1};
+
+use crate::asyncapi::{Channel, document};
+use crate::catalog::run_blocking;
+use crate::read::describe_version;
+
+pub(crate) async fn export_async_api(
+    gateway: &Gateway,
+    request: v1::ExportAsyncApiRequest,
+) -> Result<v1::ExportAsyncApiResponse, ApiError> {
+    let principal = gateway.admit_tenant(&request.tenant)?;
+    let gateway = gateway.clone();
+    run_blocking(move || {
+        let catalog = gateway.catalog().state();
+        let schemas = catalog.schemas().tenant(principal.tenant);
+        let channels: Vec<Channel> = catalog
+            .streams_of(principal.tenant, None)
+            .filter(|stream| gateway.can_see_stream(&principal.tenant_name, &stream.name))
+            .map(|stream| Channel {
+                stream: stream.name.to_string(),
+                partitions: stream.settings.partitions,
+                contract: schemas
+                    .contract(stream.id)
+                    .map(|contract| (**contract).clone())
+                    .unwrap_or_default(),
+            })
+            .collect();
+        let json = document(principal.tenant_name.as_str(), &channels, |subject| {
+            Some(describe_version(schemas, schemas.latest(&Subject::parse(subject).ok()?)?))
+        });
+        v1::ExportAsyncApiResponse { json }
+    })
+    .await
+}

@@ -1,0 +1,154 @@
+//! Adds versions, by registration or by import.
+
+use std::sync::Arc;
+
+use meridian_gateway::Gateway;
+use meridian_schema_store::{
+    ErrorCode, RegistryError, SchemaStore, SettingsLevel, Subject, TenantSchemas, check_registration_mode,
+};
+use meridian_types::{TenantId, Timestamp};
+use meridian_wire::v1::schema_command::Change;
+use meridian_wire::{ApiError, v1};
+
+use crate::candidate::{Candidate, ParseOptions};
+use crate::catalog::{Deadline, commit, evaluate, unavailable_error};
+use crate::compatibility::check_next_version;
+use crate::convert::{parse_guid, version_to_wire};
+
+/// The result of checking a registration against this node's state.
+enum Plan {
+    AlreadyRegistered(Box<v1::SchemaVersion>),
+    Propose(Box<v1::SchemaRegistration>),
+}
+
+pub(crate) async fn register_schema(
+    gateway: &Gateway,
+    request: v1::RegisterSchemaRequest,
+) -> Result<v1::RegisterSchemaResponse, ApiError> {
+    let tenant = gateway.admit_subject(&request.tenant, &request.subject)?.tenant;
+    let subject = Subject::parse(&request.subject)?;
+    let (request, deadline) = (Arc::new(request), Deadline::start());
+    let reply = loop {
+        let (request, subject) = (Arc::clone(&request), subject.clone());
+        let plan =
+            move |store: &SchemaStore| plan_registration(store.tenant(tenant), &subject, &request, deadline);
+        let registration = match evaluate(gateway, plan).await? {
+            Plan::AlreadyRegistered(version) => {
+                return Ok(v1::RegisterSchemaResponse { version: Some(*version), created: false });
+            }
+            Plan::Propose(registration) => registration,
+        };
+        match commit(gateway, tenant, Change::Register(*registration)).await {
+            Err(error) if deadline.allows_retry(&error) => {}
+            result => break result?,
+        }
+    };
+    let catalog = gateway.catalog().state();
+    let version = catalog.schemas().tenant(tenant).version(&subject, reply.version).ok_or_else(|| {
+        unavailable_error(format!(
+            "the schema is version {} of subject {subject}, but this node does not have it yet; try again",
+            reply.version
+        ))
+    })?;
+    Ok(v1::RegisterSchemaResponse {
+        version: Some(version_to_wire(version, true)),
+        created: reply.changes > 0,
+    })
+}
+
+fn plan_registration(
+    schemas: &TenantSchemas,
+    subject: &Subject,
+    request: &v1::RegisterSchemaRequest,
+    deadline: Deadline,
+) -> Result<Plan, RegistryError> {
+    let settings = schemas.effective_settings(&SettingsLevel::Subject(subject.clone()));
+    let is_import = request.id != 0;
+    let options =
+        ParseOptions { normalize: request.normalize || settings.normalize(), include_deleted: is_import };
+    let candidate = Candidate::parse(schemas, subject, request.schema.as_ref(), options)?;
+    let existing = schemas.version_with_fingerprint(subject, &candidate.fingerprint);
+    if let Some(existing) = existing.filter(|existing| existing.satisfies(request.id, request.version)) {
+        return Ok(Plan::AlreadyRegistered(Box::new(version_to_wire(existing, true))));
+    }
+    check_registration_mode(subject, settings.mode(), request.id)?;
+    let mut expected_latest_revision = None;
+    if !is_import && settings.compatibility() != v1::SchemaCompatibility::None {
+        check_next_version(schemas, subject, &candidate.schema, settings, deadline)?;
+        expected_latest_revision = Some(schemas.latest(subject).map_or(0, |latest| latest.revision));
+    }
+    Ok(Plan::Propose(Box::new(v1::SchemaRegistration {
+        subject: subject.to_string(),
+        id: request.id,
+        version: request.version,
+        expected_settings: Some(settings),
+        expected_latest_revision,
+        expected_reference_revisions: candidate.reference_revisions.clone(),
+        schema: Some(candidate.into_stored(None)),
+    })))
+}
+
+pub(crate) async fn import_schemas(
+    gateway: &Gateway,
+    request: v1::ImportSchemasRequest,
+) -> Result<v1::ImportSchemasResponse, ApiError> {
+    let tenant = gateway.admit_tenant(&request.tenant)?.tenant;
+    let deadline = Deadline::start();
+    let versions =
+        evaluate(gateway, move |store| plan_import(store, tenant, &request.versions, deadline)).await?;
+    if versions.is_empty() {
+        return Ok(v1::ImportSchemasResponse { imported: 0 });
+    }
+    let reply = commit(gateway, tenant, Change::ImportVersions(v1::SchemaImport { versions })).await?;
+    Ok(v1::ImportSchemasResponse { imported: reply.changes })
+}
+
+/// Parses the versions and returns those that are new. Adds each to a copy of the store, so that later ones can reference
+/// it.
+fn plan_import(
+    store: &SchemaStore,
+    tenant: TenantId,
+    versions: &[v1::SchemaVersion],
+    deadline: Deadline,
+) -> Result<Vec<v1::StoredSchemaVersion>, RegistryError> {
+    let (mut store, mut rows) = (store.clone(), Vec::new());
+    for version in versions {
+        deadline.check("import fewer versions at once")?;
+        let subject = Subject::parse(&version.subject)?;
+        let row = import_row(store.tenant(tenant), &subject, version).map_err(|error| {
+            error
+                .code
+                .error(format!("cannot import version {} of subject {subject}: {error}", version.version))
+        })?;
+        let change = Change::ImportVersions(v1::SchemaImport { versions: vec![row.clone()] });
+        let command = v1::SchemaCommand { tenant_id: tenant.0, change: Some(change) };
+        if store.apply(command, Timestamp::default())?.changes > 0 {
+            rows.push(row);
+        }
+    }
+    Ok(rows)
+}
+
+fn import_row(
+    schemas: &TenantSchemas,
+    subject: &Subject,
+    version: &v1::SchemaVersion,
+) -> Result<v1::StoredSchemaVersion, RegistryError> {
+    let guid = parse_guid(&version.guid);
+    if guid.is_none() && !version.guid.is_empty() {
+        return Err(
+            ErrorCode::InvalidSchema.error(format!("invalid GUID {:?}: expected a UUID", version.guid))
+        );
+    }
+    let options = ParseOptions { normalize: false, include_deleted: true };
+    let candidate = Candidate::parse(schemas, subject, version.schema.as_ref(), options)?;
+    Ok(v1::StoredSchemaVersion {
+        subject: subject.to_string(),
+        version: version.version,
+        id: version.id,
+        schema: Some(candidate.into_stored(guid)),
+        deleted: version.deleted,
+        registered_at_ms: version.registered_at_ms,
+        ..Default::default()
+    })
+}

@@ -12,6 +12,7 @@ pub mod gateway;
 pub mod grpc_web;
 pub mod publish;
 pub mod quotas;
+pub mod schemas;
 pub mod subscribe;
 pub mod system_events;
 

@@ -20,12 +20,14 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
+use meridian_enforcement::SchemaCache;
 use meridian_reads::context::NodeContext;
 use meridian_reads::erased_arc::ErasedArc;
 use meridian_reads::reads::Reads;
 use meridian_types::StreamId;
 use meridian_wire::ApiError;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
@@ -45,6 +47,9 @@ use self::usage_counters::UsageCounters;
 use self::used_keys::UsedApiKeys;
 use meridian_transport::byte_budget::ByteBudget;
 use meridian_transport::metering::MeteringLayer;
+
+/// Maximum number of blocking threads that compile schemas, or check or decode events with them.
+const MAX_SCHEMA_THREADS: usize = 8;
 
 /// A name and colour that distinguish this cluster from others at a glance.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -92,6 +97,8 @@ struct Inner {
     partition_increases: PartitionIncreases,
     stream_counts: StreamCounts,
     observed_clients: ObservedClients,
+    schema_cache: SchemaCache,
+    schema_threads: Arc<Semaphore>,
     used_keys: UsedApiKeys,
     denials: Mutex<DenialAggregator>,
     quota_table: QuotaTable,
@@ -132,6 +139,8 @@ impl Gateway {
             partition_increases: PartitionIncreases::default(),
             stream_counts: StreamCounts::default(),
             observed_clients: ObservedClients::default(),
+            schema_cache: SchemaCache::default(),
+            schema_threads: Arc::new(Semaphore::new(MAX_SCHEMA_THREADS)),
             used_keys: UsedApiKeys::default(),
             denials: Mutex::default(),
             quota_table: QuotaTable::default(),
@@ -289,6 +298,14 @@ impl Gateway {
     /// Per-stream throughput counters.
     pub fn stream_counts(&self) -> &StreamCounts {
         &self.shared.stream_counts
+    }
+
+    pub fn schema_cache(&self) -> &SchemaCache {
+        &self.shared.schema_cache
+    }
+
+    pub(crate) fn schema_threads(&self) -> &Arc<Semaphore> {
+        &self.shared.schema_threads
     }
 
     pub fn config(&self) -> &GatewayConfig {

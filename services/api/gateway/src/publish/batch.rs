@@ -5,8 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use meridian_batch::{
     BatchError, BatchInfo, BatchView, Codec, HEADER_BYTES, Producer, Sequence, TransactionMarker,
-    accept_in_transaction, accept_non_transactional,
+    accept_and_decode, accept_in_transaction, accept_non_transactional,
 };
+use meridian_enforcement::Verdict;
 use meridian_metadata::catalog::StreamRow;
 use meridian_region::Route;
 use meridian_shard::{Ack, KeyPartitioning, Publish, PublishError, PublishRejection, RequestId, ShardHandle};
@@ -16,8 +17,10 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
+use crate::gateway::observed_clients::ClientRole;
 use crate::gateway::quota_table::limit::LimitKind;
 use crate::gateway::usage_counters::PendingBatchUsage;
+use crate::publish::contract::{check_inline, find_violations, has_enforced_contract, report};
 pub use crate::publish::limits::BatchSource;
 use crate::publish::limits::batch_limits;
 use crate::publish::sent_batch::SentBatch;
@@ -154,11 +157,11 @@ pub(crate) fn deadline_from_timeout(timeout_ms: u64) -> Instant {
 }
 
 impl Gateway {
-    /// Validates a client's batch and charges it to the client's quotas.
+    /// Validates a client's batch, checks it against the stream's contract, and charges it to the client's quotas.
     ///
     /// # Errors
     /// The reason why the batch is rejected.
-    pub fn check_publish(
+    pub async fn check_publish(
         &self,
         stream: &StreamRow,
         partition: Partition,
@@ -168,7 +171,7 @@ impl Gateway {
         source: BatchSource,
     ) -> Result<CheckedBatch, ApiError> {
         self.admit_publish(stream, &batch)?;
-        self.validate_admitted_batch(stream, partition, batch, ack_policy, memory, source)
+        self.validate_admitted_batch(stream, partition, batch, ack_policy, memory, source).await
     }
 
     /// Checks that the stream accepts publishes, and charges the batch to the caller's quotas. Call once per batch.
@@ -186,11 +189,12 @@ impl Gateway {
         quotas.check_stored_and_mirrored()?;
         quotas.consume(LimitKind::Ingress, batch.len() as u64);
         quotas.consume(LimitKind::Requests, 1);
+        self.observe_client(stream.id, ClientRole::Publisher);
         Ok(())
     }
 
     /// Validates a batch that has passed [`Self::admit_publish`], without charging the batch to a quota again.
-    pub(crate) fn validate_admitted_batch(
+    pub(crate) async fn validate_admitted_batch(
         &self,
         stream: &StreamRow,
         partition: Partition,
@@ -200,8 +204,8 @@ impl Gateway {
         source: BatchSource,
     ) -> Result<CheckedBatch, ApiError> {
         let limits = batch_limits(self, stream, source);
-        let (validated_batch, partitioning) = match source {
-            BatchSource::Client(partitioning) => (accept_non_transactional(batch, &limits), partitioning),
+        let (allow_transactional, partitioning) = match source {
+            BatchSource::Client(partitioning) => (false, partitioning),
             BatchSource::Kafka => {
                 let is_transactional = BatchView::new(&batch).is_ok_and(|batch| batch.is_transactional());
                 if is_transactional && !self.transactions_enabled() {
@@ -209,12 +213,63 @@ impl Gateway {
                     // transactions are enabled.
                     return Err(self.not_ready_error());
                 }
-                (accept_in_transaction(batch, &limits), None)
+                (true, None)
             }
+        };
+        // The shard never stores a batch with an outdated partition count. It only looks for an earlier copy.
+        let may_be_stored = !partitioning.is_some_and(|partitioning| partitioning.is_outdated());
+        let mut verdict = Verdict::Valid;
+        let validated_batch = if may_be_stored && has_enforced_contract(self, stream) {
+            accept_and_decode(batch, &limits, allow_transactional).map(|(batch, records)| {
+                verdict = check_inline(self, stream, &records);
+                (batch, *records.info())
+            })
+        } else if allow_transactional {
+            accept_in_transaction(batch, &limits)
+        } else {
+            accept_non_transactional(batch, &limits)
         };
         let checked_batch =
             self.build_checked_batch(stream, partition, validated_batch, ack_policy, memory, partitioning)?;
+        if !matches!(verdict, Verdict::Valid) {
+            Box::pin(self.enforce_contract(stream, &checked_batch, verdict)).await?;
+        }
         Ok(CheckedBatch { from_client: true, ..checked_batch })
+    }
+
+    /// Rejects a batch that violates the stream's contract, unless it is a retry of a batch that was stored before the
+    /// contract applied. Rejecting that retry would tell the producer that stored events are missing.
+    async fn enforce_contract(
+        &self,
+        stream: &StreamRow,
+        batch: &CheckedBatch,
+        verdict: Verdict,
+    ) -> Result<(), ApiError> {
+        match find_violations(self, stream, &batch.publish_request.batch, verdict).await? {
+            Some(violations) if violations.is_rejected && self.is_duplicate(stream, batch).await? => Ok(()),
+            Some(violations) => report(self, stream, &violations),
+            None => Ok(()),
+        }
+    }
+
+    /// Asks the shard's leader whether an idempotent producer's batch is already stored. Never stores the batch.
+    async fn is_duplicate(&self, stream: &StreamRow, batch: &CheckedBatch) -> Result<bool, ApiError> {
+        if batch.batch_info.producer.is_none() {
+            return Ok(false);
+        }
+        let outdated =
+            KeyPartitioning { assumed_partitions: 0, ..KeyPartitioning::new(stream.settings.partitions) };
+        let probe = CheckedBatch {
+            publish_request: Publish { partitioning: Some(outdated), ..batch.publish_request.clone() },
+            memory: BatchMemory::default(),
+            ..*batch
+        };
+        let mut queued_probe = self.enqueue(probe).await?;
+        match self.wait_for_ack(&mut queued_probe).await? {
+            Ok(ack) => Ok(ack.is_duplicate),
+            Err(PublishRejection::PartitionsChanged { .. }) => Ok(false),
+            Err(rejection) => Err(publish_error(rejection.into())),
+        }
     }
 
     /// Builds the batch for the marker that ends a transaction.

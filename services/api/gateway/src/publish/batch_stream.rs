@@ -372,7 +372,9 @@ async fn check_request(
     let partition = Partition(request.partition);
     let batch = copy_if_small(request.batch, message.bytes());
     let batch_memory = BatchMemory::new(message, BytePermit::default());
-    gateway.check_publish(&row, partition, batch, ack_policy, batch_memory, BatchSource::Client(partitioning))
+    gateway
+        .check_publish(&row, partition, batch, ack_policy, batch_memory, BatchSource::Client(partitioning))
+        .await
 }
 
 /// Copies a batch that is a small part of its request message. Batches stay cached for readers long after the message's

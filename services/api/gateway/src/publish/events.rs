@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use meridian_batch::{BatchBuilder, Codec, Event, Header, Limits, Producer, Sequence};
+use meridian_enforcement::renumber_events;
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::limits::PARTITIONS;
 use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId, Timestamp};
@@ -104,16 +105,13 @@ pub(crate) async fn publish_events(
         let queued = match encode_batch(events, None, limits) {
             Ok(batch) => {
                 let batch_memory_permit = take_batch_memory(&batch, &mut message_permit, &mut decode_permit);
-                match gateway.check_publish(
-                    &stream,
-                    partition,
-                    batch,
-                    ack_policy,
-                    batch_memory_permit,
-                    BatchSource::Client(None),
-                ) {
+                let source = BatchSource::Client(None);
+                match gateway
+                    .check_publish(&stream, partition, batch, ack_policy, batch_memory_permit, source)
+                    .await
+                {
                     Ok(checked) => gateway.enqueue(checked).await,
-                    Err(error) => Err(error),
+                    Err(error) => Err(renumber_events(error, &indices)),
                 }
             }
             Err(error) => Err(error),

@@ -105,14 +105,16 @@ pub(crate) async fn publish_idempotent(
             current_partitions,
             may_continue_sequence: false,
         });
-        let probe = gateway.validate_admitted_batch(
-            stream_row,
-            partition,
-            batch.clone(),
-            ack_policy,
-            memory,
-            BatchSource::Client(partitioning),
-        )?;
+        let probe = gateway
+            .validate_admitted_batch(
+                stream_row,
+                partition,
+                batch.clone(),
+                ack_policy,
+                memory,
+                BatchSource::Client(partitioning),
+            )
+            .await?;
         let mut queued_probe = gateway.enqueue(probe).await?;
         match gateway.wait_for_ack(&mut queued_probe).await? {
             // The batch may continue a sequence that its producer started in the key's former partition.
@@ -136,14 +138,16 @@ pub(crate) async fn publish_idempotent(
             current_partitions,
             may_continue_sequence: false,
         });
-        let probe = gateway.validate_admitted_batch(
-            stream_row,
-            partition,
-            batch.clone(),
-            ack_policy,
-            memory,
-            BatchSource::Client(partitioning),
-        )?;
+        let probe = gateway
+            .validate_admitted_batch(
+                stream_row,
+                partition,
+                batch.clone(),
+                ack_policy,
+                memory,
+                BatchSource::Client(partitioning),
+            )
+            .await?;
         match find_duplicate(gateway, probe).await? {
             DuplicateLookup::Found(published) => return Ok(published),
             DuplicateLookup::NotFound { is_next_sequence, memory: returned_memory } => {
@@ -162,14 +166,16 @@ pub(crate) async fn publish_idempotent(
         current_partitions,
         may_continue_sequence,
     });
-    let checked_batch = gateway.validate_admitted_batch(
-        stream_row,
-        partition,
-        batch,
-        ack_policy,
-        memory,
-        BatchSource::Client(partitioning),
-    )?;
+    let checked_batch = gateway
+        .validate_admitted_batch(
+            stream_row,
+            partition,
+            batch,
+            ack_policy,
+            memory,
+            BatchSource::Client(partitioning),
+        )
+        .await?;
     gateway
         .finish_publish(gateway.enqueue(checked_batch).await?)
         .await

@@ -1,0 +1,68 @@
+//! The two parts of an event that a contract covers.
+
+use std::fmt;
+
+use meridian_batch::BorrowedEvent;
+use meridian_schema::Violation;
+use meridian_schema::framing::{KEY_SCHEMA_ID_HEADER, Payload, VALUE_SCHEMA_ID_HEADER};
+use meridian_schema_store::split_context;
+use meridian_wire::v1;
+
+/// The headers to request from [`meridian_batch::Records::borrowed`] for [`Part::payload`].
+pub const SCHEMA_ID_HEADERS: [&str; 2] = [KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER];
+
+/// An event's key or value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    Key,
+    Value,
+}
+
+impl Part {
+    pub const BOTH: [Self; 2] = [Self::Key, Self::Value];
+
+    /// Separates this part of an event from its schema id. Returns `None` if the part is null.
+    pub fn payload<'a>(self, event: &BorrowedEvent<'a, 2>) -> Option<Result<Payload<'a>, Violation>> {
+        let (data, header) = match self {
+            Self::Key => (event.key, event.headers[0]),
+            Self::Value => (event.value, event.headers[1]),
+        };
+        Some(Payload::parse(data?, header))
+    }
+
+    pub(crate) fn enforcement(self, contract: &v1::StreamContract) -> v1::SchemaEnforcement {
+        match self {
+            Self::Key => contract.key_enforcement(),
+            Self::Value => contract.value_enforcement(),
+        }
+    }
+
+    /// Returns the name of this part's subject, which may be `*`.
+    pub fn subject(self, stream: &str, contract: &v1::StreamContract) -> String {
+        match self.explicit_subject(contract) {
+            "" => format!("{stream}-{self}"),
+            subject => subject.to_owned(),
+        }
+    }
+
+    /// Returns the context in which this part's schema ids are looked up.
+    pub fn context(self, contract: &v1::StreamContract) -> &str {
+        split_context(self.explicit_subject(contract)).0
+    }
+
+    fn explicit_subject(self, contract: &v1::StreamContract) -> &str {
+        match self {
+            Self::Key => &contract.key_subject,
+            Self::Value => &contract.value_subject,
+        }
+    }
+}
+
+impl fmt::Display for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Key => "key",
+            Self::Value => "value",
+        })
+    }
+}

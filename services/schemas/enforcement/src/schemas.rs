@@ -1,0 +1,49 @@
+//! Finds the schema that an event names.
+
+use std::sync::Arc;
+
+use meridian_schema::framing::SchemaId;
+use meridian_schema_store::{StoredSchema, TenantSchemas};
+
+use crate::cache::SchemaCache;
+
+/// The schemas of one tenant that a node knows.
+#[derive(Clone, Copy)]
+pub struct Schemas<'a> {
+    pub catalog: &'a TenantSchemas,
+    /// Has versions that arrived from another region before the local catalog had them. Its deletions may be outdated.
+    pub mirrored: Option<&'a TenantSchemas>,
+    pub cache: &'a SchemaCache,
+}
+
+impl<'a> Schemas<'a> {
+    /// Iterates over the stores that have a schema, the catalog first. A GUID is also found in other contexts.
+    pub fn resolve(
+        self,
+        context: &str,
+        id: SchemaId,
+    ) -> impl Iterator<Item = (&'a TenantSchemas, &'a Arc<StoredSchema>)> {
+        self.stores().filter_map(move |store| {
+            let schema = match id {
+                SchemaId::Number(number) => store.schema(context, number),
+                SchemaId::Guid(guid) => store.schema_by_guid(context, &guid),
+            };
+            schema.map(|schema| (store, schema))
+        })
+    }
+
+    pub(crate) fn stores(self) -> impl Iterator<Item = &'a TenantSchemas> {
+        std::iter::once(self.catalog).chain(self.mirrored)
+    }
+}
+
+/// Names a schema for a message, as in `schema 7`.
+pub fn describe_id(id: SchemaId) -> String {
+    match id {
+        SchemaId::Number(number) => format!("schema {number}"),
+        SchemaId::Guid(guid) => {
+            let hex = format!("{:032x}", u128::from_be_bytes(guid));
+            format!("schema {}", [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-"))
+        }
+    }
+}

@@ -253,6 +253,7 @@ impl TestCluster {
         edit_config(&self.config_path(&template_node), &dir.join("node.toml"), |table| {
             let node_section = table["node"].as_table_mut().expect("a section");
             node_section.insert("id".to_owned(), i64::from(id).into());
+            table["listen"].as_table_mut().expect("a section").remove("schema_registry");
         });
         let node = Node {
             id,
@@ -636,12 +637,15 @@ fn reassign_all_ports(cluster_dir: &Path) {
     let mut dev_config: serde_json::Value =
         serde_json::from_str(&config_text).expect("dev.json is valid JSON");
     let nodes = dev_config["nodes"].as_array_mut().expect("dev.json lists nodes");
-    let mut new_ports = free_ports(3 * nodes.len()).into_iter();
+    let mut new_ports = free_ports(4 * nodes.len()).into_iter();
     let (mut names, mut port_replacements) = (Vec::new(), Vec::new());
     for node in nodes {
         names.push(node["name"].as_str().expect("a node has a name").to_owned());
-        for listener in ["client_port", "peer_port", "admin_port"] {
-            let port = new_ports.next().expect("three ports per node");
+        for listener in ["client_port", "peer_port", "admin_port", "schema_registry_port"] {
+            if node.get(listener).is_none() {
+                continue;
+            }
+            let port = new_ports.next().expect("four ports per node");
             // The catalog still lists the old port, and rejects a new node that uses it. Searches for free ports skip a
             // port that is bound for UDP. If binding fails, another process has reserved the port already.
             let old_port = node[listener].as_u64().and_then(|port| u16::try_from(port).ok());

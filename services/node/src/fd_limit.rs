@@ -46,6 +46,12 @@ pub fn max_admin_connections(client_connections: usize) -> usize {
     (surplus_fd_count(client_connections) / 4).clamp(64, 256)
 }
 
+/// The connection limit of the schema registry's listener, on a node that allows `client_connections` client
+/// connections.
+pub fn max_registry_connections(client_connections: usize) -> usize {
+    (surplus_fd_count(client_connections) / 4).clamp(32, 512)
+}
+
 /// The peer listener's connection limit, on a node that allows `client_connections` client connections.
 pub fn max_peer_connections(client_connections: usize) -> usize {
     (surplus_fd_count(client_connections) / 4).clamp(128, 4096)

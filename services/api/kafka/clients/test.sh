@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Tests the Kafka listener with unmodified Kafka clients: franz-go (`go`), kafka-python and librdkafka (`python`), kafkajs (`node`), the
-# Java client in Kafka's console tools (`tools`), and Kafka Connect and MirrorMaker 2 (`connect`).
+# Java client in Kafka's console tools (`tools`), Kafka Connect and MirrorMaker 2 (`connect`), and Flink's Avro format (`flink`).
+# `python` and `node` also test Confluent's serializers with the schema registry.
 # They run against a two-region cluster, and then against a cluster with authentication. `test.sh go tools` runs only those clients.
 # MERIDIAN_PORTS is the clusters' first port. Free ports are used by default.
 # `test.sh lint` only lints the Go and JavaScript tests and needs no binary. infra/lint-scripts.sh lints the Python tests.
@@ -36,7 +37,11 @@ prepare_python() {
 }
 prepare_node() {
     command -v npm >/dev/null || { skip Node.js 'this machine has no npm'; return; }
-    (cd node && npm ci --no-audit --no-fund --silent) || { skip Node.js 'its packages are out of reach'; return; }
+    # Reinstall the packages only when the lock file changes.
+    if ! cmp -s node/package-lock.json node/node_modules/.installed; then
+        (cd node && npm ci --no-audit --no-fund --silent) || { skip Node.js 'its packages are out of reach'; return; }
+        cp node/package-lock.json node/node_modules/.installed
+    fi
     available+=(node)
 }
 prepare_tools() {
@@ -45,6 +50,14 @@ prepare_tools() {
 # The Python tests start Kafka Connect and MirrorMaker.
 prepare_connect() {
     ! { has_java && has_python; } || available+=(connect)
+}
+flink_jars=$MERIDIAN_BUILD/flink-jars-$(cksum <flink/pom.xml | cut -d ' ' -f 1)
+prepare_flink() {
+    has_java || return 0
+    command -v javac >/dev/null || { skip Flink 'this machine has no JDK'; return; }
+    mvn -q -B -f flink/pom.xml dependency:copy-dependencies -DincludeScope=runtime -DoutputDirectory="$flink_jars" ||
+        { skip Flink 'its packages are out of reach'; return; }
+    available+=(flink)
 }
 
 lint_go() {
@@ -64,7 +77,7 @@ fi
 
 : "${MERIDIAN_BIN:?names no program}"
 wanted=("$@")
-((${#wanted[@]} > 0)) || wanted=(go python node tools connect)
+((${#wanted[@]} > 0)) || wanted=(go python node tools connect flink)
 for client in "${wanted[@]}"; do
     "prepare_$client"
 done
@@ -87,7 +100,7 @@ leave() {
 }
 trap leave EXIT
 
-# Starts a cluster in its own directory, and looks up the addresses of its Kafka listeners.
+# Starts a cluster in its own directory, and looks up the addresses of its Kafka and schema registry listeners.
 start() {
     "$MERIDIAN_BIN" dev --kafka --data "$folder/$1" ${MERIDIAN_PORTS:+--base-port "$MERIDIAN_PORTS"} "${@:2}" >"$folder/$1.log" 2>&1 &
     cluster_pid=$!
@@ -97,7 +110,9 @@ start() {
     done
     KAFKA_US=$(sed -n 's/^Kafka in us: //p' "$folder/$1.log")
     KAFKA_EU=$(sed -n 's/^Kafka in eu: //p' "$folder/$1.log")
-    export KAFKA_US KAFKA_EU MERIDIAN_CLUSTER=$folder/$1/cluster.json
+    REGISTRY_US=$(sed -n 's/^schema registry in us: //p' "$folder/$1.log")
+    REGISTRY_EU=$(sed -n 's/^schema registry in eu: //p' "$folder/$1.log")
+    export KAFKA_US KAFKA_EU REGISTRY_US REGISTRY_EU MERIDIAN_CLUSTER=$folder/$1/cluster.json
 }
 
 # Runs each available client's tests for this kind of cluster.
@@ -127,10 +142,16 @@ pytest() {
     (cd python && "$venv/bin/python" -B -m pytest -q "$@")
 }
 test_node() {
-    node --test --test-reporter=spec node/kafkajs.test.js
+    node --test --test-reporter=spec node/*.test.js
 }
 test_tools() {
     tools/test.sh "$KAFKA_JARS" "$1"
+}
+test_flink() {
+    "$MERIDIAN_BIN" stream create flink-orders --partitions 1
+    "$MERIDIAN_BIN" schema contract flink-orders --value-enforcement payload
+    java -Dlog4j2.configurationFile=../../../../benches/peers/kafka/log4j2.properties \
+        -cp "$KAFKA_JARS/*:$flink_jars/*" flink/AvroRoundTrip.java flink-orders
 }
 
 unset MERIDIAN_API_KEY MERIDIAN_API_KEY_FILE MERIDIAN_TLS_CA MERIDIAN_ENDPOINT MERIDIAN_CONTEXT

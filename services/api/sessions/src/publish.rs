@@ -75,14 +75,9 @@ impl ProtocolSession {
             gateway.budgets().request_messages.acquire_with_timeout(needed_bytes, "requests").await?;
         let ack_policy = AckPolicy { min_regions, deadline };
         let batch_memory = BatchMemory::new(permit, BytePermit::default());
-        let checked_batch = gateway.check_publish(
-            &stream_row,
-            partition,
-            batch,
-            ack_policy,
-            batch_memory,
-            BatchSource::Kafka,
-        )?;
+        let checked_batch = gateway
+            .check_publish(&stream_row, partition, batch, ack_policy, batch_memory, BatchSource::Kafka)
+            .await?;
         let mut queued_batch = gateway.enqueue(CheckedBatch { started_at, ..checked_batch }).await?;
         drop(order_guard);
         let result = gateway.wait_for_ack(&mut queued_batch).await?;

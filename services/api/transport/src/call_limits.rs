@@ -46,6 +46,8 @@ pub enum CallKind {
     Organisation,
     /// A call with one request message that carries a rate card (price list).
     RateCard,
+    /// A call with one request message that carries schemas, or payloads to decode.
+    Schemas,
     /// A stream of small messages, as used by server reflection.
     SmallMessages,
     /// A call with one request message of at most `MAX_SMALL_MESSAGE_BYTES`.
@@ -74,6 +76,11 @@ impl CallKind {
             "/meridian.v1.ClusterService/DigestLanes" => Self::DigestLanes,
             "/meridian.v1.BillingService/PutOrganisation" => Self::Organisation,
             "/meridian.v1.BillingService/PutRateCard" => Self::RateCard,
+            "/meridian.v1.SchemaService/RegisterSchema"
+            | "/meridian.v1.SchemaService/ImportSchemas"
+            | "/meridian.v1.SchemaService/LookupSchema"
+            | "/meridian.v1.SchemaService/CheckSchema"
+            | "/meridian.v1.SchemaService/DecodePayloads" => Self::Schemas,
             // Apart from `PublishBatches` and `Subscribe`, only server reflection streams its requests.
             path if path.ends_with("/ServerReflectionInfo") => Self::SmallMessages,
             _ => Self::SmallMessage,
@@ -96,7 +103,7 @@ impl CallKind {
     /// Fails if the message exceeds this call's size limit.
     pub fn permit_bytes(self, message_bytes: u64) -> Result<u64, ApiError> {
         let limit_bytes = match self {
-            Self::Publish | Self::PublishBatches => MAX_MESSAGE_BYTES,
+            Self::Publish | Self::PublishBatches | Self::Schemas => MAX_MESSAGE_BYTES,
             Self::Subscribe | Self::Read | Self::Cursor => MAX_CURSOR_REQUEST_BYTES,
             Self::DigestLanes => MAX_DIGEST_REQUEST_BYTES,
             Self::Organisation => MAX_ORGANISATION_REQUEST_BYTES,
@@ -106,6 +113,7 @@ impl CallKind {
         if message_bytes > limit_bytes as u64 {
             let (reason, advice) = match self {
                 Self::Publish | Self::PublishBatches => (Reason::BatchTooLarge, "send smaller batches"),
+                Self::Schemas => (Reason::InvalidArgument, "send fewer or smaller schemas or payloads"),
                 _ => (Reason::InvalidArgument, "valid requests for this gRPC method are always smaller"),
             };
             let message = format!(

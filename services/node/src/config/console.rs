@@ -14,7 +14,7 @@ pub struct ConsoleSection {
     pub environment: String,
     /// Colour of the environment name, as `#rrggbb`.
     pub colour: String,
-    /// Additional host names that browsers use to reach the admin listener, such as `console.example.com`. When
+    /// Additional host names of the admin and schema registry listeners, such as `console.example.com`. When
     /// authentication is disabled, the node rejects requests for other host names.
     pub hosts: Vec<String>,
 }

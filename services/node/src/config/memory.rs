@@ -53,6 +53,8 @@ const TRACING_MEMORY_BYTES: u64 = MAX_TRACE_QUEUE_BYTES as u64 + (40 << 20);
 
 /// The memory limit that `meridian_kafka` enforces for Kafka group members and share sessions.
 const KAFKA_GROUP_MEMORY_BYTES: u64 = 64 << 20;
+/// Memory for the schema registry's REST listener: its connections, and the large requests that it serves at a time.
+const REGISTRY_LISTENER_MEMORY_BYTES: u64 = 384 << 20;
 
 /// The dimensions of the cluster that a node's memory use depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -130,6 +132,7 @@ impl NodeConfig {
             limits.delivery_bytes_in_flight.0.saturating_mul(2),
             limits.latest_by_key_bytes.0,
             self.listen.kafka.map_or(0, |_| KAFKA_GROUP_MEMORY_BYTES),
+            self.listen.schema_registry.map_or(0, |_| REGISTRY_LISTENER_MEMORY_BYTES),
             limits.group_bytes.0.saturating_add(MAX_GROUP_OVERSHOOT_BYTES),
             (limits.connections as u64)
                 .saturating_add(MAX_OPEN_REJECTED_CONNECTIONS as u64)

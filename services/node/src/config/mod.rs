@@ -212,6 +212,10 @@ pub struct ListenSection {
     /// Disabled unless set.
     #[schemars(example = "127.0.0.1:9092")]
     pub kafka: Option<SocketAddr>,
+    /// Listen address for the schema registry's REST API, which Confluent's serializers use. It uses the certificates
+    /// and permissions of the client listener. Disabled unless set.
+    #[schemars(example = "127.0.0.1:8081")]
+    pub schema_registry: Option<SocketAddr>,
     /// Allows listeners on non-loopback addresses to accept unencrypted connections.
     #[serde(skip_serializing_if = "is_default")]
     pub insecure_non_loopback: bool,
@@ -224,6 +228,7 @@ impl Default for ListenSection {
             peer: SocketAddr::from(([127, 0, 0, 1], 7501)),
             admin: SocketAddr::from(([127, 0, 0, 1], 7601)),
             kafka: None,
+            schema_registry: None,
             insecure_non_loopback: false,
         }
     }
@@ -233,7 +238,10 @@ impl ListenSection {
     /// Returns each configured listener's name in `[listen]` and its address.
     pub fn named_addresses(&self) -> Vec<(&'static str, SocketAddr)> {
         let required_listeners = [("client", self.client), ("peer", self.peer), ("admin", self.admin)];
-        required_listeners.into_iter().chain(self.kafka.map(|kafka| ("kafka", kafka))).collect()
+        let optional_listeners = [("kafka", self.kafka), ("schema_registry", self.schema_registry)];
+        let enabled_listeners =
+            optional_listeners.into_iter().filter_map(|(name, address)| Some((name, address?)));
+        required_listeners.into_iter().chain(enabled_listeners).collect()
     }
 }
 
@@ -242,7 +250,7 @@ impl ListenSection {
 #[serde(deny_unknown_fields, default)]
 pub struct AuthSection {
     /// Whether clients must authenticate with an API key or a certificate, and are limited to the permissions granted
-    /// to them. Defaults to true if the client, peer or Kafka listener has a non-loopback address, unless
+    /// to them. Defaults to true if any listener except the admin listener has a non-loopback address, unless
     /// `listen.insecure_non_loopback` is set.
     pub required: bool,
 }

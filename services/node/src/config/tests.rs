@@ -229,6 +229,18 @@ fn non_loopback_listener_requires_tls_and_auth() {
 }
 
 #[test]
+fn exposed_schema_registry_requires_client_tls_and_auth() {
+    let text =
+        VALID_CONFIG.replace("\"127.0.0.1:7502\"", "\"127.0.0.1:7502\"\nschema_registry = \"0.0.0.0:8081\"");
+    let message = parse(&text).unwrap_err().to_string();
+    assert!(
+        message.contains("listen.schema_registry: ") && message.contains("Set tls.client_cert"),
+        "{message}"
+    );
+    assert!(parse(&format!("{text}\n[tls]\n{CLIENT_TLS_SETTINGS}")).unwrap().auth.required);
+}
+
+#[test]
 fn rejects_inconsistent_cluster_section() {
     for (from, to, key, expected) in [
         ("id = 2\nname = \"eu\"", "id = 1\nname = \"eu\"", "cluster.regions[1].id", "already the id"),

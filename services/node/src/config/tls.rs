@@ -116,7 +116,9 @@ impl TlsSection {
     /// Whether the listener with this name in `[listen]` accepts only TLS.
     pub fn requires_tls(&self, listener: &str) -> bool {
         match listener {
-            "client" | "kafka" => self.effective_client_mode() == Some(ClientMode::Require),
+            "client" | "kafka" | "schema_registry" => {
+                self.effective_client_mode() == Some(ClientMode::Require)
+            }
             "peer" => self.effective_peer_mode() == Some(PeerTlsMode::Require),
             _ => self.admin_cert.is_some(),
         }

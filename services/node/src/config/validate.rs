@@ -240,7 +240,8 @@ impl NodeConfig {
                 && !self.tls.requires_tls(name)
                 && !self.listen.insecure_non_loopback
             {
-                let tls_setting_prefix = if *name == "kafka" { "client" } else { *name };
+                let tls_setting_prefix =
+                    if matches!(*name, "kafka" | "schema_registry") { "client" } else { *name };
                 return Err(self.setting_error(
                     format!("listen.{name}"),
                     format!(

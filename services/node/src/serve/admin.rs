@@ -7,24 +7,16 @@
 //! fails the node stops, because it could no longer be monitored.
 
 use std::io;
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use axum::Router;
-use axum::body::Body;
-use axum::extract::connect_info::Connected;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{StatusCode, header};
-use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use axum::serve::{IncomingStream, Listener};
-use bytes::Bytes;
-use futures::stream::{BoxStream, StreamExt as _};
-use http_body::{Frame, SizeHint};
+use futures::StreamExt as _;
 use meridian_access::Permission;
 use meridian_admin::operate::gauges::collect_metrics;
 use meridian_gateway::admission::credentials::admit_operator;
@@ -39,12 +31,13 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::console::{Console, RemoteAddr};
+use super::console::Console;
+use super::http_server::{self, HttpConnection};
 use super::waiting::WaitReason;
 use super::witness::is_witness;
 use super::{LateInitialisedServices, Node, ServingSlot};
 use crate::config::{ClusterSize, NodeConfig};
-use crate::connection_limit::{AcceptedStream, ConnectionActivity, ConnectionInUseGuard, limit_connections};
+use crate::connection_limit::limit_connections;
 use crate::tls::NodeTls;
 use crate::{fd_limit, process};
 
@@ -77,85 +70,8 @@ pub(super) fn serve(
         node.tls.admin.clone(),
     )
     .boxed();
-    let router =
-        admin.router().merge(Console::new(node, serving_slot).router()).layer(from_fn(track_request));
-    let service = router.into_make_service_with_connect_info::<AdminConnection>();
-    tokio::spawn(async move {
-        axum::serve(AdminListener { incoming, address }, service)
-            .with_graceful_shutdown(close_token.cancelled_owned())
-            .await
-    })
-}
-
-struct AdminListener {
-    incoming: BoxStream<'static, (AcceptedStream, SocketAddr)>,
-    address: SocketAddr,
-}
-
-impl Listener for AdminListener {
-    type Io = AcceptedStream;
-    type Addr = SocketAddr;
-
-    async fn accept(&mut self) -> (Self::Io, SocketAddr) {
-        match self.incoming.next().await {
-            Some(connection) => connection,
-            None => std::future::pending().await,
-        }
-    }
-
-    fn local_addr(&self) -> io::Result<SocketAddr> {
-        Ok(self.address)
-    }
-}
-
-#[derive(Clone)]
-struct AdminConnection {
-    remote_address: SocketAddr,
-    activity: ConnectionActivity,
-}
-
-impl Connected<IncomingStream<'_, AdminListener>> for AdminConnection {
-    fn connect_info(stream: IncomingStream<'_, AdminListener>) -> Self {
-        Self { remote_address: *stream.remote_addr(), activity: stream.io().get_ref().activity().clone() }
-    }
-}
-
-/// Suspends the connection's idle timeout until the response is sent, and tells handlers the client's address.
-async fn track_request(
-    ConnectInfo(connection): ConnectInfo<AdminConnection>,
-    mut request: Request,
-    next: Next,
-) -> Response {
-    let in_use_guard = connection.activity.mark_in_use();
-    request.extensions_mut().insert(ConnectInfo(RemoteAddr(connection.remote_address)));
-    next.run(request).await.map(|body| Body::new(InUseGuardedBody { body, _in_use: in_use_guard }))
-}
-
-/// A response body that keeps its connection marked as in use, so that the console's streaming responses do not time
-/// out.
-struct InUseGuardedBody {
-    body: Body,
-    _in_use: ConnectionInUseGuard,
-}
-
-impl http_body::Body for InUseGuardedBody {
-    type Data = Bytes;
-    type Error = axum::Error;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        Pin::new(&mut self.body).poll_frame(context)
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
-    }
+    let router = admin.router().merge(Console::new(node, serving_slot).router());
+    tokio::spawn(http_server::serve(incoming, address, router, close_token))
 }
 
 /// State of the admin listener's handlers.
@@ -204,10 +120,10 @@ async fn require_api_key(State(admin): State<AdminState>, request: Request, next
         }
         Err(error) => error,
     };
-    if let Some(ConnectInfo(RemoteAddr(from))) = request.extensions().get::<ConnectInfo<RemoteAddr>>()
+    if let Some(ConnectInfo(connection)) = request.extensions().get::<ConnectInfo<HttpConnection>>()
         && let Some((services, ..)) = &*admin.serving_slot.read()
     {
-        services.gateway().record_admin_denial(request.uri().path(), *from, &error);
+        services.gateway().record_admin_denial(request.uri().path(), connection.remote_address, &error);
     }
     let status = match error.reason {
         Reason::PermissionDenied => StatusCode::FORBIDDEN,

@@ -3,7 +3,6 @@
 //! Pages are available as soon as the listener starts, and calls once the node serves clients. Sessions are lost when
 //! the listener stops.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -26,6 +25,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tonic::Status;
 
+use super::http_server::HttpConnection;
 use super::{Node, ServingSlot};
 use crate::config::{ConsoleSection, NodeConfig};
 
@@ -35,10 +35,6 @@ const SESSION_COOKIE: &str = "meridian-session";
 const SECURE_COOKIE_PREFIX: &str = "__Host-";
 const INSECURE_LOGIN_MESSAGE: &str = "this page was loaded from another machine without TLS, so the session could be intercepted; give the \
  admin listener a certificate (`tls.admin_cert`), or connect through an SSH tunnel to 127.0.0.1";
-
-/// The client's socket address.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct RemoteAddr(pub SocketAddr);
 
 /// State of the console's handlers.
 #[derive(Clone)]
@@ -65,10 +61,7 @@ impl Console {
             catalog: node.catalog.clone(),
             clock: node.clock.clone(),
             config: node.config.console.clone(),
-            request_guard: RequestGuard {
-                auth_required: node.config.auth.required,
-                trusted_hosts: allowed_hosts(&node.config),
-            },
+            request_guard: request_guard(&node.config),
             sessions: Mutex::default(),
         }))
     }
@@ -87,11 +80,12 @@ impl Console {
     }
 }
 
-/// The node's advertised host names, plus `console.hosts`.
-fn allowed_hosts(config: &NodeConfig) -> Vec<String> {
+/// Returns a guard that trusts the node's advertised host names and `console.hosts`.
+pub(super) fn request_guard(config: &NodeConfig) -> RequestGuard {
     let (peer, client) = config.advertised_addresses();
     let advertised_hosts = [peer, client].into_iter().filter_map(|url| endpoint_host(&url).ok());
-    advertised_hosts.chain(config.console.hosts.clone()).map(|host| host.to_ascii_lowercase()).collect()
+    let hosts = advertised_hosts.chain(config.console.hosts.clone()).map(|host| host.to_ascii_lowercase());
+    RequestGuard { auth_required: config.auth.required, trusted_hosts: hosts.collect() }
 }
 
 /// Extracts the session token from the request's cookies.
@@ -129,7 +123,7 @@ fn error_response(status: StatusCode, message: impl Into<String>) -> Response {
 /// Allows only requests from the console's own pages and from non-browser clients.
 async fn reject_cross_site(
     State(console): State<Console>,
-    ConnectInfo(RemoteAddr(remote_address)): ConnectInfo<RemoteAddr>,
+    ConnectInfo(HttpConnection { remote_address, .. }): ConnectInfo<HttpConnection>,
     request: Request,
     next: Next,
 ) -> Response {
@@ -163,7 +157,7 @@ async fn get_session(State(console): State<Console>, headers: HeaderMap) -> Resp
 /// Exchanges an API key for a session.
 async fn log_in(
     State(console): State<Console>,
-    ConnectInfo(RemoteAddr(remote_address)): ConnectInfo<RemoteAddr>,
+    ConnectInfo(HttpConnection { remote_address, .. }): ConnectInfo<HttpConnection>,
     headers: HeaderMap,
     body: Result<Json<LoginRequest>, JsonRejection>,
 ) -> Response {
@@ -208,7 +202,7 @@ async fn log_out(State(console): State<Console>, headers: HeaderMap) -> Response
 /// Serves a page or handles a gRPC-Web call.
 async fn handle_request(
     State(console): State<Console>,
-    ConnectInfo(RemoteAddr(remote_address)): ConnectInfo<RemoteAddr>,
+    ConnectInfo(HttpConnection { remote_address, .. }): ConnectInfo<HttpConnection>,
     request: Request,
 ) -> Response {
     if request.method().is_safe() && request.method() != Method::OPTIONS {

@@ -1,4 +1,4 @@
-//! Runs the gateway: the client and Kafka listeners, and their background tasks.
+//! Runs the gateway: the client, Kafka and schema registry listeners, and their background tasks.
 //!
 //! Publishes and reads are rejected until the node is the leader or a follower of each of its shards. Reads are also
 //! accepted once the node has given up waiting for the shards' leaders. At shutdown the gateway stops first: it rejects
@@ -26,6 +26,7 @@ use meridian_metering::usage::meter::UsageMeter;
 use meridian_mirror::Links;
 use meridian_reads::context::{NodeComponents, NodeContext};
 use meridian_reads::reads::Reads;
+use meridian_sessions::ProtocolSessions;
 use meridian_shard::ShardHost;
 use meridian_transport::connections::{ConnectionSlots, accept};
 use meridian_transport::listener::{HttpLimits, serve as serve_clients};
@@ -34,11 +35,10 @@ use tokio_util::sync::CancellationToken;
 use tower::Layer as _;
 
 use super::error::ServeError;
-use super::kafka;
 use super::listeners::{ClientListeners, wait_for_failure};
 use super::node_info::LocalNodeInfo;
 use super::routes::{HealthService, build_routes};
-use super::{Node, ServingSlot};
+use super::{Node, ServingSlot, kafka, schema_registry};
 use crate::config::{ConsoleSection, WhenDiskFull};
 use crate::owner_key;
 
@@ -100,15 +100,16 @@ fn console_environment(console: &ConsoleSection) -> Option<Environment> {
     (!name.is_empty()).then_some(Environment { name, colour })
 }
 
-/// The running client and Kafka listeners, and the gateway's background tasks.
+/// The running client, Kafka and schema registry listeners, and the gateway's background tasks.
 pub(super) struct ClientServers {
     admin: Admin,
     grpc_web: GrpcWebHandler,
     health: HealthService,
     grpc_task: JoinHandle<Result<(), Infallible>>,
     kafka_task: JoinHandle<Result<(), Infallible>>,
-    /// A start signal: the Kafka listener begins serving when this token is cancelled.
-    kafka_ready: CancellationToken,
+    registry_task: JoinHandle<Result<(), Infallible>>,
+    /// A start signal: the Kafka and schema registry listeners begin serving when this token is cancelled.
+    ready: CancellationToken,
     shutdown: CancellationToken,
     _tasks: JoinSet<()>,
 }
@@ -139,7 +140,7 @@ impl ClientServers {
         tasks.spawn(activate_when_caught_up(admin.clone()));
         let (routes, health) =
             build_routes(&admin).await.map_err(|error| ServeError::Server(error.to_string()))?;
-        let (kafka_ready, shutdown) = (CancellationToken::new(), CancellationToken::new());
+        let (ready, shutdown) = (CancellationToken::new(), CancellationToken::new());
         let limits = &node.config.limits;
         let flow_window_bytes = u32::try_from(limits.connection_window_bytes.0).unwrap_or(u32::MAX);
         let max_connection_age = node.config.tls.connection_age.into();
@@ -156,7 +157,13 @@ impl ClientServers {
             listeners.kafka_listeners,
             (groups, routes.clone()),
             &connection_slots,
-            [kafka_ready.clone(), shutdown.clone()],
+            [ready.clone(), shutdown.clone()],
+        );
+        let registry_task = schema_registry::serve(
+            node,
+            listeners.registry_listeners,
+            ProtocolSessions::new(groups, routes.clone()),
+            [ready.clone(), shutdown.clone()],
         );
         let incoming = accept(listeners.client, "client", connection_slots, node.metrics.clone());
         let grpc_web = GrpcWebHandler::new(gateway, routes.clone());
@@ -167,7 +174,17 @@ impl ClientServers {
             serve_future.await;
             Ok(())
         });
-        Ok(Self { admin, grpc_web, health, grpc_task, kafka_task, kafka_ready, shutdown, _tasks: tasks })
+        Ok(Self {
+            admin,
+            grpc_web,
+            health,
+            grpc_task,
+            kafka_task,
+            registry_task,
+            ready,
+            shutdown,
+            _tasks: tasks,
+        })
     }
 
     /// The gateway's services, for gRPC-Web calls from browsers.
@@ -177,14 +194,14 @@ impl ClientServers {
 
     /// Marks the gateway as ready once the shards are ready, and runs until a listener fails.
     pub async fn serve(&mut self, node: &Node, host: &ShardHost) -> ServeError {
-        let Self { admin, health, grpc_task, kafka_task, kafka_ready, .. } = self;
+        let Self { admin, health, grpc_task, kafka_task, registry_task, ready, .. } = self;
         let gateway = admin.gateway();
         let serve_future = async {
             let shards_ready = node.region.wait_until_ready(host);
             tokio::pin!(shards_ready);
             if tokio::time::timeout(LOCAL_READS_DELAY, &mut shards_ready).await.is_err() {
                 gateway.set_readable();
-                kafka_ready.cancel();
+                ready.cancel();
                 tracing::warn!(
                     "this node is read-only for now: some shards have no reachable leader or are still \
                      catching up. Reads use local data, and publishes are rejected"
@@ -202,7 +219,7 @@ impl ClientServers {
             };
             let _ = tokio::time::timeout(OWNER_KEY_REGISTRATION_TIMEOUT, register_owner_key).await;
             gateway.set_ready();
-            kafka_ready.cancel();
+            ready.cancel();
             health.set_serving(true).await;
             tracing::info!(client = %node.config.listen.client, "ready");
             tokio::join!(
@@ -216,6 +233,7 @@ impl ClientServers {
             () = serve_future => std::future::pending().await,
             error = wait_for_failure("client", grpc_task) => error,
             error = wait_for_failure("kafka", kafka_task) => error,
+            error = wait_for_failure("schema_registry", registry_task) => error,
         }
     }
 
@@ -224,7 +242,11 @@ impl ClientServers {
         self.health.set_serving(false).await;
         self.admin.drain();
         self.shutdown.cancel();
-        tokio::join!(wait_for_shutdown(&mut self.grpc_task), wait_for_shutdown(&mut self.kafka_task));
+        tokio::join!(
+            wait_for_shutdown(&mut self.grpc_task),
+            wait_for_shutdown(&mut self.kafka_task),
+            wait_for_shutdown(&mut self.registry_task)
+        );
         let (gateway, meter) = (self.admin.gateway(), self.admin.billing().meter());
         tokio::join!(Box::pin(gateway.flush_audit()), Box::pin(meter.finish_metering()));
     }

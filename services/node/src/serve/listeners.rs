@@ -24,11 +24,13 @@ pub(super) struct Listeners {
     pub admin: TcpListener,
 }
 
-/// The listeners for gRPC and Kafka clients.
+/// The listeners for gRPC, Kafka and schema registry clients.
 pub(super) struct ClientListeners {
     pub client: TcpListener,
     /// The sockets that accept Kafka clients. Empty if the Kafka listener is disabled.
     pub kafka_listeners: Vec<TcpListener>,
+    /// The sockets of the schema registry's REST API. Empty if that listener is disabled.
+    pub registry_listeners: Vec<TcpListener>,
 }
 
 impl Listeners {
@@ -41,16 +43,25 @@ impl Listeners {
         let peer_listener = bind_with_retry("peer", config.listen.peer).await?;
         enlarge_send_buffer(&peer_listener, config.limits.link_credit_bytes_usize());
         let admin = bind_with_retry("admin", config.listen.admin).await?;
-        let mut kafka_listeners = Vec::new();
-        if let Some(address) = config.listen.kafka {
-            kafka_listeners.push(bind_with_retry("kafka", address).await?);
-            kafka_listeners.extend(bind_ipv6_loopback(address).await);
-        }
-        Ok(Self { clients: ClientListeners { client, kafka_listeners }, peer: peer_listener, admin })
+        let kafka_listeners = bind_optional("kafka", config.listen.kafka).await?;
+        let registry_listeners = bind_optional("schema_registry", config.listen.schema_registry).await?;
+        let clients = ClientListeners { client, kafka_listeners, registry_listeners };
+        Ok(Self { clients, peer: peer_listener, admin })
     }
 }
 
-/// Also binds ::1 for a listener that is reachable at 127.0.0.1, because some Kafka clients resolve `localhost` only to
+/// Binds the sockets of an optional listener. Returns none if it has no address.
+async fn bind_optional(
+    listener: &'static str,
+    address: Option<SocketAddr>,
+) -> Result<Vec<TcpListener>, ServeError> {
+    let Some(address) = address else { return Ok(Vec::new()) };
+    let mut sockets = vec![bind_with_retry(listener, address).await?];
+    sockets.extend(bind_ipv6_loopback(address).await);
+    Ok(sockets)
+}
+
+/// Also binds ::1 for a listener that is reachable at 127.0.0.1, because some clients resolve `localhost` only to
 /// ::1.
 async fn bind_ipv6_loopback(address: SocketAddr) -> Option<TcpListener> {
     if ![Ipv4Addr::LOCALHOST, Ipv4Addr::UNSPECIFIED].iter().any(|ip| address.ip() == *ip) {
@@ -60,7 +71,7 @@ async fn bind_ipv6_loopback(address: SocketAddr) -> Option<TcpListener> {
     let bind_result = TcpListener::bind(ipv6_address).await;
     // Ignore other errors: they mean that the machine has no IPv6, so clients will not try ::1.
     if bind_result.as_ref().is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
-        tracing::warn!(%ipv6_address, "another process listens on this address, so Kafka clients that connect to localhost may reach \
+        tracing::warn!(%ipv6_address, "another process listens on this address, so clients that connect to localhost may reach \
          the wrong process; configure those clients with 127.0.0.1");
     }
     bind_result.ok()

@@ -23,8 +23,8 @@ pub(super) async fn serve(
     fatal_error: impl Future<Output = ServeError>,
     stop: &CancellationToken,
 ) -> Result<(), ServeError> {
-    let ClientListeners { client, kafka_listeners } = listeners;
-    drop(kafka_listeners);
+    let ClientListeners { client, kafka_listeners, registry_listeners } = listeners;
+    drop((kafka_listeners, registry_listeners));
     tracing::info!("this node is a witness: it stores only the catalog, and serves no clients");
     let reason = WaitReason::default();
     reason.set(Some(

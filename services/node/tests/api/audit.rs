@@ -24,7 +24,7 @@ fn system_client(node: &TestNode, key: &str) -> Client {
 }
 
 /// Reads all audit events available in the node's region.
-async fn read_audit_log(node: &TestNode, key: &str) -> Result<Vec<AuditEvent>, ConsumeError> {
+pub async fn read_audit_log(node: &TestNode, key: &str) -> Result<Vec<AuditEvent>, ConsumeError> {
     let mut consumer = system_client(node, key).consumer(AUDIT_STREAM, ConsumerOptions::default())?;
     let mut events = Vec::new();
     loop {

@@ -297,3 +297,28 @@ async fn admin_listener_serves_http1_and_http2_over_tls() {
     let (status, advice) = http_get(TcpStream::connect(address).await.unwrap(), "/healthz", None).await;
     assert!(status == 400 && advice.contains("https://"), "{status} {advice}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn certificate_identifies_caller_of_the_schema_registry() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    let certificates = TestCertificates::new();
+    let node = TestNode::start_with(|config| {
+        certificates.configure(config);
+        crate::schema_registry::add_registry_listener(config);
+    })
+    .await;
+    create_service_account(&owner_admin(&node), "billing", &[("consumer", "default/orders")]).await;
+    let subject = CertificateSubject::Service("billing".into());
+    let certificate = certificates.authority.issue(&subject, Validity::from_now_for(HOUR)).unwrap();
+    for (certificate, expected) in [(Some(&certificate), b"HTTP/1.1 200"), (None, b"HTTP/1.1 401")] {
+        let tcp = TcpStream::connect(node.config.listen.schema_registry.unwrap()).await.unwrap();
+        let tls = certificates.client_tls(certificate).for_http1();
+        let mut stream = tls.connect(tcp, &ServerIdentity::Host("127.0.0.1".to_owned())).await.unwrap();
+        stream.write_all(b"GET /subjects HTTP/1.1\r\nhost: node\r\n\r\n").await.unwrap();
+        stream.flush().await.unwrap();
+        let mut status_line = [0; 12];
+        stream.read_exact(&mut status_line).await.unwrap();
+        assert_eq!(&status_line, expected);
+    }
+}

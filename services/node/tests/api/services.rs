@@ -47,6 +47,7 @@ async fn client_listener_serves_reflection_health_and_topology() {
         "meridian.v1.GroupService",
         "meridian.v1.LinkService",
         "meridian.v1.QueueService",
+        "meridian.v1.SchemaService",
         "meridian.v1.StreamService",
         "meridian.v1.TopologyService",
     ];

@@ -170,6 +170,7 @@ impl TestNode {
         (config.listen.client, config.listen.peer, config.listen.admin) =
             (address(0), address(1), address(2));
         config.listen.kafka = config.listen.kafka.map(|_| address(3));
+        config.listen.schema_registry = None;
         Self::format_data_dir(config, self.clock.clone(), |_| {})
     }
 
@@ -452,6 +453,7 @@ fn node_config(dir: &Path, id: u16, region: RegionName, [client, peer, admin]: [
             peer: to_loopback_address(peer),
             admin: to_loopback_address(admin),
             kafka: None,
+            schema_registry: None,
             insecure_non_loopback: false,
         },
         tls: Default::default(),

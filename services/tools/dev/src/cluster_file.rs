@@ -44,6 +44,9 @@ pub struct ClusterNode {
     /// Address of the Kafka listener, if it is enabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kafka: Option<String>,
+    /// URL of the schema registry's REST API, if it is enabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schema_registry: Option<String>,
     pub pid: u32,
     /// The directory that contains the node's `node.toml`.
     pub dir: String,

@@ -41,7 +41,8 @@ pub struct DevOptions {
     pub nodes_per_region: Option<u32>,
     /// The cluster's directory.
     pub cluster_dir: PathBuf,
-    /// The first client port. Peer ports are 100 higher, admin ports 200 and Kafka ports 300. Default: free ports.
+    /// The first client port. Peer ports are 100 higher, admin ports 200, Kafka ports 300 and schema registry ports
+    /// 400. Default: free ports.
     pub base_port: Option<u16>,
     /// Simulated round-trip times between regions. Default: none.
     pub wan_round_trips: Option<WanRoundTripTable>,
@@ -49,6 +50,8 @@ pub struct DevOptions {
     pub secure: bool,
     /// Enables the Kafka listeners. Later runs in the same cluster directory keep them enabled.
     pub enable_kafka: bool,
+    /// Enables the schema registry's REST listeners. Later runs in the same cluster directory keep them enabled.
+    pub enable_schema_registry: bool,
     /// Whether to restart a node that dies.
     pub respawn: bool,
     /// Maximum time for a node to become ready.
@@ -66,6 +69,7 @@ impl DevOptions {
             wan_round_trips: None,
             secure: false,
             enable_kafka: false,
+            enable_schema_registry: false,
             respawn: false,
             ready_timeout: Duration::from_secs(60),
         }

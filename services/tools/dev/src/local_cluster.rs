@@ -312,6 +312,7 @@ fn build_cluster_file(plan: &ClusterPlan, dir: &Path) -> ClusterFile {
                 endpoint: plan.endpoint(node),
                 admin: node.admin_url(),
                 kafka: node.kafka_address(),
+                schema_registry: plan.schema_registry_url(node),
                 pid: 0,
                 dir: node.dir(dir).display().to_string(),
             })

@@ -1,5 +1,6 @@
 //! The plan of a local cluster: its regions, nodes and ports, persisted in `dev.json` on the first run.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use meridian_files::{ReadAccess, replace_atomically};
@@ -18,11 +19,12 @@ use super::error::io_error;
 use super::{DevError, DevOptions, security};
 
 const FILE: &str = "dev.json";
-/// Offset of a node's peer port from its client port, when a base port is given. The next two constants do the same for
-/// the admin and Kafka ports.
+/// Offset of a node's peer port from its client port, when a base port is given. The next constants do the same for the
+/// other listeners.
 const PEER_PORT_OFFSET: u16 = 100;
 const ADMIN_PORT_OFFSET: u16 = 200;
 const KAFKA_PORT_OFFSET: u16 = 300;
+const SCHEMA_REGISTRY_PORT_OFFSET: u16 = 400;
 const DEFAULT_REGIONS: [&str; 3] = ["us", "eu", "ap"];
 
 /// The contents of `dev.json`.
@@ -81,6 +83,9 @@ pub struct PlannedNode {
     /// `None` if the Kafka listener is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kafka_port: Option<u16>,
+    /// `None` if the schema registry's listener is disabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schema_registry_port: Option<u16>,
 }
 
 impl PlannedNode {
@@ -93,6 +98,7 @@ impl PlannedNode {
             peer_port: config.listen.peer.port(),
             admin_port: config.listen.admin.port(),
             kafka_port: config.listen.kafka.map(|address| address.port()),
+            schema_registry_port: config.listen.schema_registry.map(|address| address.port()),
         }
     }
 
@@ -120,7 +126,15 @@ impl PlannedNode {
     pub(super) fn ports(&self) -> Vec<(&'static str, u16)> {
         let required_ports =
             [("client", self.client_port), ("peer", self.peer_port), ("admin", self.admin_port)];
-        required_ports.into_iter().chain(self.kafka_port.map(|port| ("kafka", port))).collect()
+        let kafka_port = self.kafka_port.map(|port| ("kafka", port));
+        let registry_port = self.schema_registry_port.map(|port| ("schema_registry", port));
+        required_ports.into_iter().chain(kafka_port).chain(registry_port).collect()
+    }
+
+    /// Whether the node's ports were derived from a base port.
+    fn follows_port_pattern(&self) -> bool {
+        self.peer_port.checked_sub(self.client_port) == Some(PEER_PORT_OFFSET)
+            && self.admin_port.checked_sub(self.client_port) == Some(ADMIN_PORT_OFFSET)
     }
 }
 
@@ -129,7 +143,7 @@ fn loopback_url(port: u16) -> String {
 }
 
 impl ClusterPlan {
-    /// Loads or creates the plan, and applies the WAN, TLS and Kafka options. The directory must be locked.
+    /// Loads or creates the plan, and applies the WAN, TLS and listener options. The directory must be locked.
     ///
     /// # Errors
     /// The options are invalid or conflict with the existing cluster.
@@ -144,6 +158,9 @@ impl ClusterPlan {
         plan.secure |= options.secure;
         if options.enable_kafka {
             plan.assign_kafka_ports(options.base_port)?;
+        }
+        if options.enable_schema_registry {
+            assign_schema_registry_ports(&mut plan.nodes, &[])?;
         }
         let regions: Vec<_> = plan.founding_regions().map(|r| r.name.clone()).collect();
         plan.wan.resolve_round_trips(&regions)?;
@@ -218,6 +235,7 @@ impl ClusterPlan {
                     peer_port: peer,
                     admin_port: admin,
                     kafka_port: None,
+                    schema_registry_port: None,
                 });
             }
             plan.regions.push(PlannedRegion {
@@ -309,8 +327,17 @@ impl ClusterPlan {
 
     /// The URL of a node's client listener.
     pub fn endpoint(&self, node: &PlannedNode) -> String {
+        self.client_url(node.client_port)
+    }
+
+    /// The URL of a node's schema registry listener, or `None` if it is disabled.
+    pub fn schema_registry_url(&self, node: &PlannedNode) -> Option<String> {
+        node.schema_registry_port.map(|port| self.client_url(port))
+    }
+
+    fn client_url(&self, port: u16) -> String {
         let scheme = if self.secure { "https" } else { "http" };
-        format!("{scheme}://127.0.0.1:{}", node.client_port)
+        format!("{scheme}://127.0.0.1:{port}")
     }
 
     pub(super) fn nodes_in(&self, region: &RegionName) -> impl Iterator<Item = &PlannedNode> {
@@ -387,8 +414,8 @@ impl ClusterPlan {
         replace_atomically(&file, &json_bytes, ReadAccess::SystemDefault).map_err(io_error(&file))
     }
 
-    /// Writes a node's `node.toml` if it is missing. Otherwise keeps the file, and updates its WAN, TLS and Kafka
-    /// settings.
+    /// Writes a node's `node.toml` if it is missing. Otherwise keeps the file, and updates its WAN, TLS and
+    /// listener settings.
     pub(super) fn write_node_config(
         &self,
         node: &PlannedNode,
@@ -405,21 +432,26 @@ impl ClusterPlan {
         }
         let mut config = NodeConfig::load(&file)?;
         let planned_config = self.build_config(node, &file);
-        // Compare the Kafka addresses only if both `node.toml` and the plan have one. `node.toml` has none if Kafka is
-        // being enabled now, and the plan has none if the user added the listener by hand.
-        let kafka_addresses = [
-            config.listen.kafka.or(planned_config.listen.kafka),
-            planned_config.listen.kafka.or(config.listen.kafka),
-        ];
-        let [configured_kafka, planned_kafka] =
-            kafka_addresses.map(|address| address.map_or_else(String::new, |address| address.to_string()));
+        // Compare an optional listener's addresses only if both `node.toml` and the plan have one. `node.toml` has none
+        // if the listener is being enabled now, and the plan has none if the user added the listener by hand.
+        let optional_setting = |key, found: Option<SocketAddr>, planned: Option<SocketAddr>| {
+            let addresses =
+                found.zip(planned).map(|(found, planned)| (found.to_string(), planned.to_string()));
+            let (found, planned) = addresses.unwrap_or_default();
+            (key, found, planned)
+        };
         let immutable_settings = [
             ("node.id", config.node.id.to_string(), planned_config.node.id.to_string()),
             ("cluster.uuid", config.cluster.uuid.to_string(), planned_config.cluster.uuid.to_string()),
             ("listen.client", config.listen.client.to_string(), planned_config.listen.client.to_string()),
             ("listen.peer", config.listen.peer.to_string(), planned_config.listen.peer.to_string()),
             ("listen.admin", config.listen.admin.to_string(), planned_config.listen.admin.to_string()),
-            ("listen.kafka", configured_kafka, planned_kafka),
+            optional_setting("listen.kafka", config.listen.kafka, planned_config.listen.kafka),
+            optional_setting(
+                "listen.schema_registry",
+                config.listen.schema_registry,
+                planned_config.listen.schema_registry,
+            ),
         ];
         if let Some((key, found, planned_config)) =
             immutable_settings.into_iter().find(|(_, found, planned_config)| found != planned_config)
@@ -428,6 +460,8 @@ impl ClusterPlan {
         }
         let original_config = config.clone();
         config.listen.kafka = config.listen.kafka.or(planned_config.listen.kafka);
+        config.listen.schema_registry =
+            config.listen.schema_registry.or(planned_config.listen.schema_registry);
         if config.wan != self.wan {
             config.wan.clone_from(&self.wan);
             config.raft = config.raft.adjusted_for_rtt(self.wan.max_round_trip());
@@ -463,7 +497,7 @@ impl ClusterPlan {
     }
 
     fn build_config(&self, node: &PlannedNode, file: &Path) -> NodeConfig {
-        let loopback_addr = |port: u16| std::net::SocketAddr::from(([127, 0, 0, 1], port));
+        let loopback_addr = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
         let regions = self.founding_regions();
         let nodes = self.nodes.iter().filter(|node| !self.is_in_added_region(node));
         let is_added = self.is_in_added_region(node);
@@ -499,6 +533,7 @@ impl ClusterPlan {
                 peer: loopback_addr(node.peer_port),
                 admin: loopback_addr(node.admin_port),
                 kafka: node.kafka_port.map(loopback_addr),
+                schema_registry: node.schema_registry_port.map(loopback_addr),
                 insecure_non_loopback: false,
             },
             tls: if self.secure { security::tls_section() } else { TlsSection::default() },
@@ -573,14 +608,32 @@ pub(super) fn next_patterned_ports<'a>(
     nodes: impl Iterator<Item = &'a PlannedNode>,
     node_count: usize,
 ) -> Option<Vec<u16>> {
-    let follows_pattern = |node: &&PlannedNode| {
-        node.peer_port.checked_sub(node.client_port) == Some(PEER_PORT_OFFSET)
-            && node.admin_port.checked_sub(node.client_port) == Some(ADMIN_PORT_OFFSET)
-    };
-    let last_port = nodes.filter(follows_pattern).map(|node| usize::from(node.client_port)).max()?;
+    let last_port =
+        nodes.filter(|node| node.follows_port_pattern()).map(|node| usize::from(node.client_port)).max()?;
     let offsets = [0, PEER_PORT_OFFSET, ADMIN_PORT_OFFSET, KAFKA_PORT_OFFSET].map(usize::from);
     let ports = (1..=node_count).flat_map(|number| offsets.map(|offset| last_port + number + offset));
     ports.map(|port| u16::try_from(port).ok()).collect()
+}
+
+/// Assigns a schema registry port to each node that has none, avoiding `used_ports`. The port follows the pattern of the
+/// base port if possible. Otherwise any free port is used, because the user has not asked for this listener.
+pub(super) fn assign_schema_registry_ports(
+    nodes: &mut [PlannedNode],
+    used_ports: &[u16],
+) -> Result<(), DevError> {
+    let mut used_ports = used_ports.to_vec();
+    used_ports.extend(nodes.iter().flat_map(PlannedNode::ports).map(|(_, port)| port));
+    for node in nodes.iter_mut().filter(|node| node.schema_registry_port.is_none()) {
+        let patterned_port = node.client_port.checked_add(SCHEMA_REGISTRY_PORT_OFFSET);
+        let patterned_port = patterned_port
+            .filter(|port| node.follows_port_pattern() && ports::check_port_free(*port).is_ok());
+        // The ports of a stopped node look free. Each attempt reserves its port, so no port is tried twice.
+        let free_ports = std::iter::from_fn(|| ports::reserve_free(1)?.pop());
+        let port = patterned_port.into_iter().chain(free_ports).find(|port| !used_ports.contains(port));
+        node.schema_registry_port = Some(port.ok_or(DevError::NoFreePorts(1))?);
+        used_ports.extend(port);
+    }
+    Ok(())
 }
 
 /// Chooses each node's client, peer and admin ports.

@@ -11,7 +11,7 @@ use meridian_node::ports;
 use meridian_types::{NodeId, RegionId, RegionName};
 
 use super::local_cluster::{CLUSTER_FILE, LOCK_FILE};
-use super::plan::{format_if_new, next_patterned_ports, node_configs};
+use super::plan::{assign_schema_registry_ports, format_if_new, next_patterned_ports, node_configs};
 use super::supervisor::read_log_tail;
 use super::{ClusterFile, ClusterPlan, DevError, PlannedNode, PlannedRegion, ready, security};
 
@@ -115,9 +115,15 @@ impl RegionEditor {
                 peer_port: ports[1],
                 admin_port: ports[2],
                 kafka_port: has_kafka.then_some(ports[3]),
+                schema_registry_port: None,
             })
         };
-        Ok((1..).zip(free_ports.chunks_exact(4)).take(node_count).map(plan_node).collect())
+        let mut nodes: Vec<PlannedNode> =
+            (1..).zip(free_ports.chunks_exact(4)).take(node_count).map(plan_node).collect();
+        if self.plan.nodes.iter().any(|node| node.schema_registry_port.is_some()) {
+            assign_schema_registry_ports(&mut nodes, &used_ports)?;
+        }
+        Ok(nodes)
     }
 
     /// Deletes the nodes that [`RegionEditor::prepare_region`] has created.

@@ -184,6 +184,30 @@ async fn kafka_listeners_stay_enabled() {
     assert_eq!(run_cluster_once(false).await, (plan, addresses), "the plan and addresses are unchanged");
 }
 
+#[test]
+fn schema_registry_port_follows_the_base_port_unless_it_is_in_use() {
+    let registry_port = |occupied_port: u16, peer_offset: u16| {
+        let client_port = occupied_port - 400;
+        let mut nodes = [PlannedNode {
+            id: meridian_types::NodeId(1),
+            name: "us-1".to_owned(),
+            region: RegionName::new("us").unwrap(),
+            client_port,
+            peer_port: client_port + peer_offset,
+            admin_port: client_port + 200,
+            kafka_port: None,
+            schema_registry_port: None,
+        }];
+        crate::plan::assign_schema_registry_ports(&mut nodes, &[]).unwrap();
+        nodes[0].schema_registry_port.unwrap()
+    };
+    let port = ports::reserve_free(1).unwrap()[0];
+    assert_eq!(registry_port(port, 100), port);
+    assert_ne!(registry_port(port, 1), port, "the cluster has no base port");
+    let _listener = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
+    assert_ne!(registry_port(port, 100), port);
+}
+
 #[tokio::test]
 async fn secure_cluster_stays_secure_after_move() {
     let dir = tempfile::tempdir().unwrap();
@@ -291,6 +315,7 @@ fn added_nodes_continue_the_pattern_of_the_base_port() {
         peer_port: client_port + step,
         admin_port: client_port + 2 * step,
         kafka_port: None,
+        schema_registry_port: None,
     };
     let next_ports = |nodes: &[PlannedNode]| crate::plan::next_patterned_ports(nodes.iter(), 2);
     let expected_ports = vec![7403, 7503, 7603, 7703, 7404, 7504, 7604, 7704];

@@ -110,11 +110,11 @@ fn find_insecure_settings(settings: &NodeConfig) -> Vec<(Verdict, String, &'stat
         let mut listeners = listen.named_addresses().into_iter();
         listeners.any(|(name, address)| name == listener && !address.ip().is_loopback())
     };
-    let exposed_client_listener =
-        ["client", "kafka"].into_iter().find(|listener| listens_beyond_loopback(listener));
+    let exposed_client_listener = listen.named_addresses().into_iter().find(|(name, address)| {
+        ["client", "kafka", "schema_registry"].contains(name) && !address.ip().is_loopback()
+    });
     let mut insecure_settings = Vec::new();
-    if let Some(listener) = exposed_client_listener.filter(|_| !auth.required) {
-        let address = listen.kafka.filter(|_| listener == "kafka").unwrap_or(listen.client);
+    if let Some((_, address)) = exposed_client_listener.filter(|_| !auth.required) {
         insecure_settings.push((
             Verdict::Problem,
             format!("authentication is disabled: anyone who can reach {address} can read, publish and delete everything"),

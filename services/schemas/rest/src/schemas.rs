@@ -1,0 +1,313 @@
+//! The endpoints for schemas, subjects, versions, contexts and compatibility checks.
+
+use std::collections::{BTreeSet, HashSet};
+
+use meridian_wire::v1;
+use serde_json::{Value, json};
+
+use crate::body::{SchemaBody, definition_json, version_json};
+use crate::error::{INVALID_REQUEST, RestError, SCHEMA_NOT_FOUND, SUBJECT_NOT_FOUND};
+use crate::query::{Page, Query};
+use crate::resource::{LATEST, SchemaKey, SchemaView, Scope};
+use crate::session::Session;
+
+/// The subject prefix that selects all contexts.
+const ALL_CONTEXTS: &str = ":*:";
+/// Limit on the schema text in one list.
+const MAX_LISTED_BYTES: usize = 16 << 20;
+
+/// Serves one request.
+pub(crate) struct SchemaEndpoints<'a, S> {
+    pub session: &'a S,
+    pub scope: &'a Scope,
+    pub query: &'a Query,
+}
+
+impl<S: Session> SchemaEndpoints<'_, S> {
+    pub async fn contexts(&self) -> Result<Value, RestError> {
+        let request = v1::ListSchemaContextsRequest { tenant: self.tenant() };
+        let mut contexts = self.session.call(request).await?.contexts;
+        if let Some(prefix) = self.query.text("contextPrefix") {
+            contexts.retain(|context| context.starts_with(prefix));
+        }
+        Ok(self.query.page()?.select(contexts).into())
+    }
+
+    pub async fn schemas(&self) -> Result<Value, RestError> {
+        let request = v1::ListSchemaVersionsRequest {
+            subject_prefix: self.scope.qualify(self.query.text("subjectPrefix").unwrap_or_default()),
+            latest_only: self.query.flag("latestOnly")?,
+            omit_text: false,
+            ..self.list_request()?
+        };
+        Ok(self.list(request, self.query.page()?, |version| Some(version_json(version))).await?.into())
+    }
+
+    /// Returns the schema's text as a JSON string for [`SchemaView::Text`].
+    pub async fn schema(&self, key: &SchemaKey, view: SchemaView) -> Result<Value, RestError> {
+        let subject = self.scope.qualify(self.query.text("subject").unwrap_or_default());
+        let subject_prefix =
+            if key.guid.is_empty() { context_prefix(&subject) } else { ALL_CONTEXTS }.to_owned();
+        let request = v1::GetSchemaRequest {
+            tenant: self.tenant(),
+            id: key.id,
+            guid: key.guid.clone(),
+            subject,
+            serialized: self.query.serialized()?,
+        };
+        let found = self.session.call(request).await?;
+        let to_item: fn(v1::SchemaVersion) -> Value = match view {
+            SchemaView::Text => return Ok(found.schema.unwrap_or_default().text.into()),
+            SchemaView::Definition => {
+                let mut object = definition_json(found.schema.unwrap_or_default());
+                object["guid"] = found.guid.into();
+                if self.query.flag("fetchMaxId")? {
+                    object["maxId"] = found.max_id.into();
+                }
+                return Ok(object);
+            }
+            SchemaView::Subjects => |version| version.subject.into(),
+            SchemaView::Versions => {
+                |version| json!({ "subject": version.subject, "version": version.version })
+            }
+            SchemaView::Ids => |version| {
+                let context = context_prefix(&version.subject).trim_matches(':');
+                let context = if context.is_empty() { "." } else { context };
+                json!({ "context": context, "id": version.id })
+            },
+        };
+        let request = v1::ListSchemaVersionsRequest {
+            subject_prefix,
+            id: key.id,
+            guid: key.guid.clone(),
+            ..self.list_request()?
+        };
+        let mut seen = HashSet::new();
+        let distinct_item = |version| Some(to_item(version)).filter(|item| seen.insert(item.to_string()));
+        Ok(self.list(request, self.query.page()?, distinct_item).await?.into())
+    }
+
+    pub async fn subjects(&self) -> Result<Value, RestError> {
+        // The Python client names these parameters `subject` and `deleted_only`.
+        let prefix = self.query.text("subjectPrefix").or_else(|| self.query.text("subject"));
+        let deleted_only = self.query.flag("deletedOnly")? || self.query.flag("deleted_only")?;
+        let prefix = prefix.unwrap_or(if self.scope.context.is_some() { "" } else { ALL_CONTEXTS });
+        let mut request = v1::ListSchemaVersionsRequest {
+            subject_prefix: self.scope.qualify(prefix),
+            latest_only: true,
+            ..self.list_request()?
+        };
+        let mut excluded = BTreeSet::new();
+        if deleted_only {
+            let live = v1::ListSchemaVersionsRequest { include_deleted: false, ..request.clone() };
+            excluded.extend(self.list(live, Page::ALL, |version| Some(version.subject)).await?);
+            request.include_deleted = true;
+        }
+        let select =
+            |version: v1::SchemaVersion| Some(version.subject).filter(|name| !excluded.contains(name));
+        Ok(self.list(request, self.query.page()?, select).await?.into())
+    }
+
+    pub async fn versions(&self, subject: &str) -> Result<Value, RestError> {
+        let deleted_only = self.query.flag("deletedOnly")? || self.query.flag("deleted_only")?;
+        let versions = self.versions_of(subject, deleted_only).await?;
+        let versions = versions.into_iter().filter(|version| version.deleted || !deleted_only);
+        Ok(self.query.page()?.select(versions.map(|version| version.version)).into())
+    }
+
+    pub async fn version(&self, subject: &str, version: u32) -> Result<Value, RestError> {
+        Ok(version_json(self.get_version(subject, version).await?.version.unwrap_or_default()))
+    }
+
+    pub async fn version_text(&self, subject: &str, version: u32) -> Result<Value, RestError> {
+        let version = self.get_version(subject, version).await?.version.unwrap_or_default();
+        Ok(version.schema.unwrap_or_default().text.into())
+    }
+
+    pub async fn referenced_by(&self, subject: &str, version: u32) -> Result<Value, RestError> {
+        let ids = self.get_version(subject, version).await?.referenced_by;
+        Ok(self.query.page()?.select(ids).into())
+    }
+
+    /// Returns the latest version whose metadata has all the properties in the `key` and `value` parameters.
+    pub async fn latest_with_metadata(&self, subject: &str) -> Result<Value, RestError> {
+        let (keys, values): (Vec<&str>, Vec<&str>) =
+            (self.query.all("key").collect(), self.query.all("value").collect());
+        if keys.len() != values.len() {
+            return Err(RestError::new(INVALID_REQUEST, "each `key` parameter needs one `value` parameter"));
+        }
+        let versions = self.versions_of(subject, false).await?;
+        let found = versions.iter().rfind(|version| {
+            let metadata = version.schema.as_ref().map_or("", |schema| schema.metadata_json.as_str());
+            let metadata: Value = serde_json::from_str(metadata).unwrap_or_default();
+            keys.iter().zip(&values).all(|(key, value)| metadata["properties"][*key] == *value)
+        });
+        let found = found.ok_or_else(|| {
+            RestError::new(SCHEMA_NOT_FOUND, "no version of the subject has these properties")
+        })?;
+        self.version(subject, found.version).await
+    }
+
+    /// `is_detailed` adds the fields that older clients do not know.
+    pub async fn register(
+        &self,
+        subject: &str,
+        body: SchemaBody,
+        is_detailed: bool,
+    ) -> Result<Value, RestError> {
+        let request = v1::RegisterSchemaRequest {
+            tenant: self.tenant(),
+            subject: subject.to_owned(),
+            schema: Some(body.definition),
+            normalize: self.query.flag("normalize")?,
+            id: body.id,
+            version: body.version,
+        };
+        let v1::SchemaVersion { subject, version, id, guid, .. } =
+            self.session.call(request).await?.version.unwrap_or_default();
+        // The schema is left out, because clients would cache it in place of the serialized form that they sent.
+        Ok(if is_detailed {
+            json!({ "id": id, "guid": guid, "subject": subject, "version": version })
+        } else {
+            json!({ "id": id })
+        })
+    }
+
+    pub async fn look_up(&self, subject: &str, body: SchemaBody) -> Result<Value, RestError> {
+        let request = v1::LookupSchemaRequest {
+            tenant: self.tenant(),
+            subject: subject.to_owned(),
+            schema: Some(body.definition),
+            normalize: self.query.flag("normalize")?,
+            include_deleted: self.query.flag("deleted")?,
+            serialized: self.query.serialized()?,
+        };
+        Ok(version_json(self.session.call(request).await?.version.unwrap_or_default()))
+    }
+
+    pub async fn check(
+        &self,
+        subject: &str,
+        version: Option<u32>,
+        body: SchemaBody,
+    ) -> Result<Value, RestError> {
+        let request = v1::CheckSchemaRequest {
+            tenant: self.tenant(),
+            subject: subject.to_owned(),
+            schema: Some(body.definition),
+            normalize: self.query.flag("normalize")?,
+            version,
+            ..Default::default()
+        };
+        let response = match self.session.call(request.clone()).await.map_err(RestError::from) {
+            // The first schema of a subject is compatible with `latest`, if it is valid.
+            Err(error) if error.code == SUBJECT_NOT_FOUND && version == Some(LATEST) => {
+                self.session.call(v1::CheckSchemaRequest { version: None, ..request }).await?
+            }
+            result => result?,
+        };
+        let messages: Vec<String> =
+            response.incompatibilities.into_iter().map(|found| found.message).collect();
+        let mut object = json!({ "is_compatible": messages.is_empty() });
+        if self.query.flag("verbose")? || !messages.is_empty() {
+            object["messages"] = messages.into();
+        }
+        Ok(object)
+    }
+
+    /// Deletes one version and returns its number, or deletes all versions and returns a list.
+    pub async fn delete(&self, subject: &str, version: Option<u32>) -> Result<Value, RestError> {
+        let request = v1::DeleteSchemaVersionsRequest {
+            tenant: self.tenant(),
+            subject: subject.to_owned(),
+            version,
+            permanent: self.query.flag("permanent")?,
+            force: self.query.flag("force")?,
+        };
+        let versions = self.session.call(request).await?.versions;
+        Ok(if version.is_some() { json!(versions.first()) } else { json!(versions) })
+    }
+
+    fn tenant(&self) -> String {
+        self.scope.tenant.clone()
+    }
+
+    async fn get_version(
+        &self,
+        subject: &str,
+        version: u32,
+    ) -> Result<v1::GetSchemaVersionResponse, RestError> {
+        let request = v1::GetSchemaVersionRequest {
+            tenant: self.tenant(),
+            subject: subject.to_owned(),
+            version,
+            include_deleted: self.query.flag("deleted")?,
+            serialized: self.query.serialized()?,
+        };
+        Ok(self.session.call(request).await?)
+    }
+
+    /// Lists a subject's versions without their text. Fails if there are none.
+    async fn versions_of(
+        &self,
+        subject: &str,
+        with_deleted: bool,
+    ) -> Result<Vec<v1::SchemaVersion>, RestError> {
+        let mut request =
+            v1::ListSchemaVersionsRequest { subject: subject.to_owned(), ..self.list_request()? };
+        request.include_deleted |= with_deleted;
+        let versions = self.list(request, Page::ALL, Some).await?;
+        if versions.is_empty() { Err(RestError::subject_not_found(subject)) } else { Ok(versions) }
+    }
+
+    fn list_request(&self) -> Result<v1::ListSchemaVersionsRequest, RestError> {
+        Ok(v1::ListSchemaVersionsRequest {
+            tenant: self.tenant(),
+            include_deleted: self.query.flag("deleted")?,
+            omit_text: true,
+            ..Default::default()
+        })
+    }
+
+    /// Reads as many gRPC pages as `page` needs. `select` filters and converts the versions.
+    async fn list<T: Send>(
+        &self,
+        mut request: v1::ListSchemaVersionsRequest,
+        page: Page,
+        mut select: impl FnMut(v1::SchemaVersion) -> Option<T> + Send,
+    ) -> Result<Vec<T>, RestError> {
+        let (mut items, mut skipped, mut text_bytes) = (Vec::new(), 0, 0);
+        loop {
+            let response = self.session.call(request.clone()).await?;
+            for version in response.versions {
+                let size = version.schema.as_ref().map_or(0, |schema| schema.text.len());
+                let Some(item) = select(version) else { continue };
+                if skipped < page.offset {
+                    skipped += 1;
+                } else if items.len() < page.limit {
+                    text_bytes += size;
+                    items.push(item);
+                }
+            }
+            if text_bytes > MAX_LISTED_BYTES {
+                let message = format!(
+                    "the list has more than {} MiB of schemas; request a part of it with `offset` and `limit`",
+                    MAX_LISTED_BYTES >> 20
+                );
+                return Err(RestError::new(INVALID_REQUEST, message));
+            }
+            if response.next_page_token.is_empty() || items.len() >= page.limit {
+                return Ok(items);
+            }
+            request.page_token = response.next_page_token;
+        }
+    }
+}
+
+/// Returns the `:.context:` at the start of a subject, or an empty string for the default context.
+fn context_prefix(subject: &str) -> &str {
+    match subject.strip_prefix(":.").and_then(|rest| rest.find(':')) {
+        Some(name_bytes) => &subject[..name_bytes + 3],
+        None => "",
+    }
+}

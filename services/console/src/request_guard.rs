@@ -34,11 +34,7 @@ impl RequestGuard {
              `auth.required` in node.toml, or use an SSH tunnel";
             return Some(reason.to_owned());
         }
-        let is_configured_host = |name: &str| self.trusted_hosts.iter().any(|host| host == name);
-        if !self.auth_required
-            && let Some(host) =
-                request_host(request).filter(|host| !is_trusted_host(host, is_configured_host))
-        {
+        if let Some(host) = self.untrusted_host(request) {
             return Some(format!(
                 "authentication is disabled on this node, so its console accepts only trusted host \
                  names, to prevent DNS rebinding. Add {host:?} (without the port) to `console.hosts` in \
@@ -46,6 +42,12 @@ impl RequestGuard {
             ));
         }
         (!is_page && is_cross_site(request)).then(|| "cross-site requests are not allowed".to_owned())
+    }
+
+    /// Returns the request's host if authentication is disabled and the host could be the result of DNS rebinding.
+    pub fn untrusted_host<'a, B>(&self, request: &'a Request<B>) -> Option<&'a str> {
+        let is_configured_host = |name: &str| self.trusted_hosts.iter().any(|host| host == name);
+        request_host(request).filter(|host| !self.auth_required && !is_trusted_host(host, is_configured_host))
     }
 }
 
@@ -56,7 +58,7 @@ fn request_host<B>(request: &Request<B>) -> Option<&str> {
 }
 
 /// Returns whether a page of another site sent the request. Non-browser clients send no site headers, so they pass.
-fn is_cross_site<B>(request: &Request<B>) -> bool {
+pub fn is_cross_site<B>(request: &Request<B>) -> bool {
     let header_value =
         |name: &str| request.headers().get(name).map(|value| value.to_str().unwrap_or_default());
     // Prefer `Sec-Fetch-Site` to comparing `Origin` with the host, because proxies do not change `Sec-Fetch-Site`.

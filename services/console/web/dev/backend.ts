@@ -9,9 +9,11 @@ import { ClusterService, GetNodeResponseSchema } from '../src/gen/meridian/v1/cl
 import { EventService } from '../src/gen/meridian/v1/events_pb';
 import { GroupService } from '../src/gen/meridian/v1/groups_pb';
 import { QueueService } from '../src/gen/meridian/v1/queues_pb';
+import { SchemaService } from '../src/gen/meridian/v1/schemas_pb';
 import { StreamService } from '../src/gen/meridian/v1/streams_pb';
 import { FakeCluster } from './cluster';
 import { groupCalls, queueCalls } from './groups';
+import { schemaCalls } from './schemas';
 import { accessCalls, eventCalls, laneCalls, streamCalls } from './streams';
 
 const CONFIGURATION = `[node]
@@ -87,6 +89,7 @@ export function fakeBackend(): Backend {
     service(EventService, eventCalls);
     service(GroupService, groupCalls);
     service(QueueService, queueCalls);
+    service(SchemaService, schemaCalls);
   });
   return {
     transport,

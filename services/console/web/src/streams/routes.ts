@@ -1,7 +1,15 @@
 import { createRoute, lazyRouteComponent } from '@tanstack/react-router';
 import { rootRoute } from '../app/root-route';
 import { parseGroups } from './groups/groups-search';
-import { parseDeleted, parseEvents, parseGaps, parseLanes, parseStream, parseStreams } from './search';
+import {
+  parseDeleted,
+  parseEvents,
+  parseGaps,
+  parseLanes,
+  parseSchemas,
+  parseStream,
+  parseStreams,
+} from './search';
 
 const getParentRoute = () => rootRoute;
 
@@ -40,6 +48,13 @@ const eventsRoute = createRoute({
   component: lazyRouteComponent(() => import('./events/events-page'), 'EventsPage'),
 });
 
+const schemasRoute = createRoute({
+  getParentRoute,
+  path: '/streams/$tenant/$stream/schemas',
+  validateSearch: parseSchemas,
+  component: lazyRouteComponent(() => import('./schemas/schemas-page'), 'SchemasPage'),
+});
+
 const groupsRoute = createRoute({
   getParentRoute,
   path: '/streams/$tenant/$stream/groups',
@@ -60,6 +75,7 @@ export const streamsRoutes = [
   gapsRoute,
   streamRoute,
   eventsRoute,
+  schemasRoute,
   groupsRoute,
   proofRoute,
 ] as const;

@@ -58,10 +58,35 @@ export interface LanesSearch extends StreamSearch {
   /** Search text for a partition or an origin region. */
   q?: string | undefined;
   sort?: string | undefined;
+  /** Opens the dialog that edits the stream's contract. */
+  edit?: 'contract' | undefined;
 }
 
 export function parseLanes(search: Search): LanesSearch {
-  return { ...parseStream(search), q: textParam(search.q), sort: textParam(search.sort) };
+  return {
+    ...parseStream(search),
+    q: textParam(search.q),
+    sort: textParam(search.sort),
+    edit: enumParam(search.edit, ['contract']),
+  };
+}
+
+export interface SchemasSearch extends StreamSearch {
+  /** Defaults to the values. */
+  part?: 'key' | 'value' | undefined;
+  /** Defaults to the latest version. */
+  version?: number | undefined;
+  /** The version to compare with. Defaults to the previous one; `version` itself shows the whole schema. */
+  base?: number | undefined;
+}
+
+export function parseSchemas(search: Search): SchemasSearch {
+  return {
+    ...parseStream(search),
+    part: enumParam(search.part, ['key', 'value']),
+    version: positiveIntParam(search.version),
+    base: positiveIntParam(search.base),
+  };
 }
 
 export interface EventsSearch extends StreamSearch {

@@ -74,6 +74,9 @@ export function StreamFrame({ source, action, onAction, children }: StreamFrameP
             Events
           </Link>
         )}
+        <Link to="/streams/$tenant/$stream/schemas" params={params} activeOptions={EXACT_MATCH}>
+          Schemas
+        </Link>
         <Link to="/streams/$tenant/$stream/groups" params={params} activeOptions={EXACT_MATCH}>
           Groups
         </Link>

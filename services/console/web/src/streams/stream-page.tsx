@@ -20,6 +20,8 @@ import { describeRegions, priorityName } from './placement';
 import { rate, rates, type SizeSample, sampleSizes } from './publish-rate';
 import { formatRetention } from './retention';
 import { RetentionPanel } from './retention-status/retention-panel';
+import { ClientsPanel } from './schemas/clients-panel';
+import { ContractPanel } from './schemas/contract-panel';
 import { StreamFrame } from './stream-frame';
 
 const route = getRouteApi('/streams/$tenant/$stream');
@@ -27,10 +29,10 @@ const POLL_INTERVAL_MS = 2000;
 /** Five minutes of samples. */
 const MAX_SAMPLES = 150;
 
-/** Shows a stream's settings, its publish rate per region and its lanes. */
+/** Shows a stream's contract, settings and clients, its publish rate per region and its lanes. */
 export function StreamPage() {
   const source = route.useParams();
-  const { do: action } = route.useSearch();
+  const { do: action, edit } = route.useSearch();
   const navigate = route.useNavigate();
   return (
     <StreamFrame
@@ -40,9 +42,17 @@ export function StreamPage() {
     >
       {(stream, isStoredHere) => (
         <>
+          <ContractPanel
+            source={source}
+            isEditing={edit === 'contract'}
+            onEditing={(isEditing) =>
+              void navigate({ search: (before) => ({ ...before, edit: isEditing ? 'contract' : undefined }) })
+            }
+          />
           <Settings stream={stream} />
           <GapsPanel source={source} />
           <RetentionPanel source={source} />
+          <ClientsPanel source={source} />
           {isStoredHere && (
             <Sizes
               key={`${source.tenant}/${source.stream}`}

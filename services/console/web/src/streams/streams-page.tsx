@@ -10,6 +10,7 @@ import { StaleDataNotice } from '../ui/stale-data-notice';
 import { Time } from '../ui/time';
 import { CreateDialog } from './create-dialog';
 import { escapeInvisible } from './events/text';
+import { AsyncApiButton } from './schemas/async-api-button';
 import { labelsText } from './settings';
 import { StreamsTabs } from './streams-tabs';
 import { TenantSelect } from './tenant-select';
@@ -32,11 +33,14 @@ export function StreamsPage() {
     <Page
       title="Streams"
       headerExtra={
-        canCreate && (
-          <button type="button" className="primary" onClick={() => open('create')}>
-            Create stream…
-          </button>
-        )
+        <span className="row">
+          {canCreate && (
+            <button type="button" className="primary" onClick={() => open('create')}>
+              Create stream…
+            </button>
+          )}
+          {tenant !== undefined && <AsyncApiButton tenant={tenant} />}
+        </span>
       }
     >
       <StreamsTabs tenant={tenant} />

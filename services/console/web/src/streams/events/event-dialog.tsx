@@ -6,20 +6,25 @@ import { Time } from '../../ui/time';
 import type { Origins } from '../origins';
 import type { EventItem } from './item';
 import { toJsonLine } from './json-lines';
+import type { PayloadDecoder } from './payload-decoder';
 import type { StreamRef } from './subscription';
 import { decodeUtf8, escapeInvisible, hex } from './text';
+import { useDecoded } from './use-decoded';
 import { ValueView } from './value-view';
 
 interface EventDialogProps {
   source: StreamRef;
   item: EventItem;
   origins: Origins;
+  decoder: PayloadDecoder;
   onClose: () => void;
 }
 
 /** Shows an event's metadata, key, headers and value. */
-export function EventDialog({ source, item, origins, onClose }: EventDialogProps) {
+export function EventDialog({ source, item, origins, decoder, onClose }: EventDialogProps) {
   const { event, partition, hlc } = item;
+  const decodedKey = useDecoded(decoder, event, 'key');
+  const decodedValue = useDecoded(decoder, event, 'value');
   const fileName = `${source.stream}-${partition}-${item.region}-${event.offset}`;
   return (
     <Dialog title={`Event at offset ${formatCount(event.offset)}`} onClose={onClose} wide>
@@ -33,7 +38,7 @@ export function EventDialog({ source, item, origins, onClose }: EventDialogProps
             ['Offset', formatCount(event.offset)],
           ]}
         />
-        <ValueView label="Key" value={event.key} fileName={`${fileName}-key`} />
+        <ValueView label="Key" value={event.key} decoded={decodedKey} fileName={`${fileName}-key`} />
         {event.headers.length > 0 && (
           <table className="data">
             <thead>
@@ -57,7 +62,7 @@ export function EventDialog({ source, item, origins, onClose }: EventDialogProps
             </tbody>
           </table>
         )}
-        <ValueView label="Value" value={event.value} fileName={fileName} />
+        <ValueView label="Value" value={event.value} decoded={decodedValue} fileName={fileName} />
         <div className="row">
           <CopyButton text={() => toJsonLine(item)} label="Copy event as JSON" />
         </div>

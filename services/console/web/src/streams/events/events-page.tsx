@@ -17,6 +17,7 @@ import { Time } from '../../ui/time';
 import { useDebouncedInput } from '../../ui/use-debounced-input';
 import { useNow } from '../../ui/use-now';
 import { type Origins, useOrigins } from '../origins';
+import type { EventPart } from '../schemas/contract';
 import type { EventsSearch } from '../search';
 import { StreamFrame } from '../stream-frame';
 import { useTenantArgs } from '../tenants';
@@ -25,12 +26,14 @@ import { downloadFile } from './download';
 import { EventDialog } from './event-dialog';
 import type { Filter } from './filter';
 import { FromField, START } from './from-field';
-import type { EventItem, Item } from './item';
+import type { EventContent, EventItem, Item } from './item';
 import { toJsonLines } from './json-lines';
+import type { PayloadDecoder } from './payload-decoder';
 import { cursorText, latestFrom, parseFrom } from './start-position';
 import { type StreamRef, Subscription } from './subscription';
 import { type Snapshot, Tail } from './tail';
 import { preview } from './text';
+import { useDecoded, usePayloadDecoder } from './use-decoded';
 
 const route = getRouteApi('/streams/$tenant/$stream/events');
 /** Beyond this lag, the status changes from "live" to "catching up". */
@@ -81,6 +84,7 @@ function EventsPanel({ source, from: selected, origins, onRestart }: EventsPanel
   const filter = useMemo<Filter>(() => ({ key, text }), [key, text]);
   const { tail, snapshot: visible } = useTail(source, from, isLatest, filter, origins);
   const tenantArgs = useTenantArgs(source.tenant);
+  const decoder = usePayloadDecoder(source);
   const [opened, setOpened] = useState<EventItem>();
   const change = (to: EventsSearch) =>
     void navigate({ search: (before) => ({ ...before, ...to }), replace: true });
@@ -146,7 +150,7 @@ function EventsPanel({ source, from: selected, origins, onRestart }: EventsPanel
       </div>
       {visible.error !== undefined && <ErrorAlert apiError={toApiError(visible.error)} />}
       {items.length > 0 ? (
-        <Items key={String(isLatest)} items={items} origins={origins} onOpen={setOpened} />
+        <Items key={String(isLatest)} items={items} origins={origins} decoder={decoder} onOpen={setOpened} />
       ) : (
         <EmptyState>
           {phase === 'reading' ? <WaitingMessage snapshot={visible} from={from} /> : 'No events received.'}
@@ -164,7 +168,13 @@ function EventsPanel({ source, from: selected, origins, onRestart }: EventsPanel
         ]}
       />
       {opened !== undefined && (
-        <EventDialog source={source} item={opened} origins={origins} onClose={() => setOpened(undefined)} />
+        <EventDialog
+          source={source}
+          item={opened}
+          origins={origins}
+          decoder={decoder}
+          onClose={() => setOpened(undefined)}
+        />
       )}
     </Panel>
   );
@@ -275,11 +285,12 @@ function WaitingMessage({ snapshot: { unmatched }, from }: { snapshot: Snapshot;
 interface ItemsProps {
   items: readonly Item[];
   origins: Origins;
+  decoder: PayloadDecoder;
   onOpen: (item: EventItem) => void;
 }
 
 /** Lists events, newest first. The list freezes while the user is scrolled away from the top. */
-function Items({ items, origins, onOpen }: ItemsProps) {
+function Items({ items, origins, decoder, onOpen }: ItemsProps) {
   const frame = useRef<HTMLDivElement>(null);
   const [frozenItems, setFrozenItems] = useState<readonly Item[]>();
   const onScroll = (event: UIEvent) => {
@@ -290,7 +301,7 @@ function Items({ items, origins, onOpen }: ItemsProps) {
     frame.current?.querySelector('[aria-label="Events"]')?.scrollTo({ top: 0 });
     setFrozenItems(undefined);
   }, []);
-  const columns = useMemo(() => buildColumns(origins, onOpen), [origins, onOpen]);
+  const columns = useMemo(() => buildColumns(origins, decoder, onOpen), [origins, decoder, onOpen]);
   const [first] = frozenItems ?? [];
   const newer = first === undefined ? 0 : items.indexOf(first);
   return (
@@ -312,7 +323,11 @@ function Items({ items, origins, onOpen }: ItemsProps) {
   );
 }
 
-function buildColumns(origins: Origins, onOpen: (item: EventItem) => void): Column<Item>[] {
+function buildColumns(
+  origins: Origins,
+  decoder: PayloadDecoder,
+  onOpen: (item: EventItem) => void,
+): Column<Item>[] {
   return [
     {
       id: 'time',
@@ -330,14 +345,14 @@ function buildColumns(origins: Origins, onOpen: (item: EventItem) => void): Colu
       id: 'key',
       header: 'Key',
       width: '20%',
-      cell: (item) => item.kind === 'event' && <Bytes bytes={item.event.key} />,
+      cell: (item) => item.kind === 'event' && <Preview decoder={decoder} event={item.event} part="key" />,
     },
     {
       id: 'value',
       header: 'Value',
       cell: (item) =>
         item.kind === 'event' ? (
-          <Bytes bytes={item.event.value} />
+          <Preview decoder={decoder} event={item.event} part="value" />
         ) : (
           <StatusBadge tone="bad">
             offsets {formatCount(item.first)} to {formatCount(item.next - 1n)} are lost: {item.reason}
@@ -362,7 +377,17 @@ function buildColumns(origins: Origins, onOpen: (item: EventItem) => void): Colu
   ];
 }
 
-function Bytes({ bytes }: { bytes: Uint8Array | undefined }) {
+function Preview({
+  decoder,
+  event,
+  part,
+}: {
+  decoder: PayloadDecoder;
+  event: EventContent;
+  part: EventPart;
+}) {
+  const json = useDecoded(decoder, event, part)?.json;
+  const bytes = useMemo(() => (json ? new TextEncoder().encode(json) : event[part]), [json, event, part]);
   return bytes === undefined ? <span className="muted">none</span> : <bdi dir="ltr">{preview(bytes)}</bdi>;
 }
 

@@ -1,11 +1,13 @@
 import { useMemo, useState } from 'react';
 import { formatBytes as size } from '../../text/format';
 import { CopyButton } from '../../ui/copy-button';
+import { formatName } from '../schemas/schema-text';
 import { downloadFile } from './download';
 import styles from './events.module.css';
 import { parseJson } from './json';
 import { JsonTree } from './json-tree';
-import { decodeUtf8, escapeMultiline, hexLines, truncateUtf8 } from './text';
+import type { Decoded } from './payload-decoder';
+import { decodeUtf8, escapeInvisible, escapeMultiline, hexLines, truncateUtf8 } from './text';
 
 /** The number of bytes shown until the user expands the value. */
 const TEXT_PREVIEW_BYTES = 16 << 10;
@@ -19,13 +21,21 @@ interface ValueViewProps {
   /** The heading: `Key` or `Value`. */
   label: string;
   value: Uint8Array | undefined;
+  /** The result of decoding the value with its schema, if it has one. */
+  decoded?: Decoded | undefined;
   /** The download file name, without an extension. */
   fileName: string;
 }
 
 /** Shows a key or value as JSON, text or hex. Long values are truncated until expanded. */
-export function ValueView({ label, value, fileName }: ValueViewProps) {
-  const text = useMemo(() => value && decodeUtf8(value), [value]);
+export function ValueView({ label, value, decoded, fileName }: ValueViewProps) {
+  const decodedJson = decoded?.json;
+  /** The bytes of the JSON and Text views. Hex and downloads always have the stored bytes. */
+  const readable = useMemo(
+    () => (decodedJson ? new TextEncoder().encode(decodedJson) : value),
+    [decodedJson, value],
+  );
+  const text = useMemo(() => readable && decodeUtf8(readable), [readable]);
   const json = useMemo(() => (text === undefined ? undefined : parseJson(text)), [text]);
   const forms: ValueFormat[] = [
     ...(json ? (['json'] as const) : []),
@@ -34,18 +44,24 @@ export function ValueView({ label, value, fileName }: ValueViewProps) {
   ];
   const [selected, setSelected] = useState<ValueFormat>();
   const [isWhole, setIsWhole] = useState(false);
-  if (value === undefined) return <EmptyValue label={label} what="none" />;
-  if (value.length === 0) return <EmptyValue label={label} what="empty" />;
+  if (value === undefined || readable === undefined) return <EmptyValue label={label} what="none" />;
+  if (readable.length === 0) return <EmptyValue label={label} what="empty" />;
   const form = selected ?? forms[0] ?? 'hex';
   const first = form === 'hex' ? HEX_PREVIEW_BYTES : TEXT_PREVIEW_BYTES;
-  const isTruncated = form !== 'json' && !isWhole && value.length > first;
-  const visible = isTruncated ? truncateUtf8(value, first) : value;
-  const extension = json ? 'json' : text === undefined ? 'bin' : 'txt';
+  const whole = form === 'hex' ? value : readable;
+  const isTruncated = form !== 'json' && !isWhole && whole.length > first;
+  const visible = isTruncated ? truncateUtf8(whole, first) : whole;
+  const extension = decodedJson || text === undefined ? 'bin' : json ? 'json' : 'txt';
   return (
     <section className="stack tight" aria-label={label}>
       <div className="row">
         <h3>{label}</h3>
         <span className="muted">{size(value.length)}</span>
+        {decoded?.json && (
+          <span className="muted">
+            {formatName(decoded.format)}, schema ID {decoded.schemaId}
+          </span>
+        )}
         <fieldset className={styles.forms}>
           <legend className="visually-hidden">{label} format</legend>
           {forms.map((entry) => (
@@ -69,6 +85,7 @@ export function ValueView({ label, value, fileName }: ValueViewProps) {
           Download
         </button>
       </div>
+      {decoded?.error && <p className="muted">Not decoded: {escapeInvisible(decoded.error)}</p>}
       {form === 'json' && json ? (
         <JsonTree json={json} />
       ) : form === 'text' ? (
@@ -80,7 +97,7 @@ export function ValueView({ label, value, fileName }: ValueViewProps) {
       )}
       {isTruncated && (
         <button type="button" onClick={() => setIsWhole(true)}>
-          Truncated. Show all {size(value.length)}
+          Truncated. Show all {size(whole.length)}
         </button>
       )}
     </section>

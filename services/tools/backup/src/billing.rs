@@ -109,18 +109,18 @@ fn to_rejection_message(resource: &str, result: Result<(), SdkError>) -> Result<
 }
 
 /// Serialises a list of protobuf messages as base64 strings, the same encoding that a backup uses for stream settings.
-mod encoded {
+pub(crate) mod encoded {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
     use meridian_wire::Message;
     use serde::de::Error as _;
     use serde::{Deserialize as _, Deserializer, Serializer};
 
-    pub(super) fn serialize<S: Serializer, T: Message>(rows: &[T], serializer: S) -> Result<S::Ok, S::Error> {
+    pub fn serialize<S: Serializer, T: Message>(rows: &[T], serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_seq(rows.iter().map(|row| STANDARD.encode(row.encode_to_vec())))
     }
 
-    pub(super) fn deserialize<'a, D: Deserializer<'a>, T: Message + Default>(
+    pub fn deserialize<'a, D: Deserializer<'a>, T: Message + Default>(
         deserializer: D,
     ) -> Result<Vec<T>, D::Error> {
         let decode_message = |text: String| {

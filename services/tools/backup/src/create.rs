@@ -19,7 +19,7 @@ use crate::previous::PreviousBackup;
 use crate::stream_copier::StreamCopier;
 use crate::{
     BackupError, BackupLocation, BackupProgress, ProgressCallback, StreamEventCount, filled_gaps, groups,
-    join_task,
+    join_task, schemas,
 };
 
 /// The number of streams that are queried concurrently.
@@ -42,6 +42,8 @@ pub struct BackupSummary {
     pub stream_count: usize,
     /// The number of consumer groups and work queues in the backup.
     pub group_count: usize,
+    /// The number of schema versions in the backup.
+    pub schema_count: usize,
     /// The number of streams that this client cannot see. They are carried over from the last backup that could read
     /// them.
     pub inaccessible_stream_count: usize,
@@ -305,6 +307,11 @@ pub async fn create(
     summary.inaccessible_stream_count =
         inaccessible_entries.iter().filter(|entry| !entry.is_usage_stream()).count();
     streams.extend(inaccessible_entries);
+    let mut tenant_admins = Vec::new();
+    for tenant in &tenants {
+        tenant_admins.push((tenant.clone(), tenant_client(client, tenant, idle_timeout)?.admin()));
+    }
+    let schemas = Box::pin(schemas::back_up(tenant_admins, &mut streams, previous_backup.schemas, is_full_backup)).await?;
     let manifest = Manifest {
         number: backup_number,
         cluster: topology.cluster_uuid.clone(),
@@ -319,11 +326,13 @@ pub async fn create(
         access_as_of,
         terms: billing_terms,
         share_groups,
+        schemas,
         streams,
     };
     archive.commit_backup(&manifest).await?;
     summary.stream_count = manifest.streams.len();
     summary.group_count = manifest.streams.iter().map(|entry| entry.groups.len()).sum();
+    summary.schema_count = manifest.schemas.values().map(|registry| registry.versions.len()).sum();
     summary.event_count = manifest.streams.iter().map(StreamEntry::events).sum();
     summary.omissions = manifest.permission_omissions().chain(omission_messages).collect();
     summary.deleted_streams = deleted_streams;

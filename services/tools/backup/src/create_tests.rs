@@ -64,6 +64,7 @@ fn test_manifest(number: u64, begun_at_ms: u64, streams: &[&StreamEntry]) -> Man
         tenant_regions: BTreeMap::new(),
         terms: None,
         share_groups: BTreeMap::new(),
+        schemas: BTreeMap::new(),
         streams: streams.iter().map(|entry| (*entry).clone()).collect(),
     }
 }

@@ -7,7 +7,7 @@
 //! | --- | --- | --- |
 //! | `meridian-backup.json` | the id of the backed-up cluster | first |
 //! | `streams/ID/NUMBER-BLAKE3` | a [pack](pack): batches of one stream | as batches are read |
-//! | `backups/NUMBER.json` | a [manifest](manifest): the catalog, the groups, and each stream's packs | last |
+//! | `backups/NUMBER.json` | a [manifest](manifest): the catalog, the schemas, the groups, and each stream's packs | last |
 //!
 //! A backup exists only once its manifest does. The next run reuses the packs that an interrupted one left behind.
 //!
@@ -35,6 +35,8 @@ mod prune;
 mod residency;
 mod restore;
 mod s3;
+mod schema_restore;
+mod schemas;
 mod share_groups;
 mod size_limit;
 mod stream_copier;
@@ -50,6 +52,7 @@ pub use prune::{BackupInfo, KeepPolicy, PrunePlan, plan_prune, prune};
 pub use restore::{
     RestoreOptions, RestorePlan, RestoreSummary, StreamPlan, StreamState, plan_restore, restore,
 };
+pub use schema_restore::SchemaPlan;
 pub use usage::{FrameVisitor, InvoiceNumbers, LastInvoicedMonth, read_usage};
 pub use verify::{Finding, VerifyReport, verify};
 

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use meridian_sdk::v1;
 use meridian_types::{Offset, RegionId, StreamId, TenantName};
-use meridian_wire::Message as _;
+use meridian_wire::Message;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
@@ -56,7 +56,35 @@ pub(crate) struct Manifest {
     /// The Kafka share group settings of each tenant that has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub share_groups: BTreeMap<String, ShareGroups>,
+    /// The schema registry of each tenant that uses it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub schemas: BTreeMap<String, SchemaRegistry>,
     pub streams: Vec<StreamEntry>,
+}
+
+/// One tenant's schemas and schema settings, in all contexts.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct SchemaRegistry {
+    #[serde(with = "crate::billing::encoded")]
+    pub versions: Vec<v1::SchemaVersion>,
+    /// By subject, by context, or for the tenant under the empty string.
+    pub settings: BTreeMap<String, Encoded<v1::SchemaSettings>>,
+}
+
+/// A protobuf message that is stored in base64, so that new fields need no change here.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Encoded<T>(pub T);
+
+impl<T: Message> Serialize for Encoded<T> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        encode_message(&self.0, serializer)
+    }
+}
+
+impl<'a, T: Message + Default> Deserialize<'a> for Encoded<T> {
+    fn deserialize<D: serde::Deserializer<'a>>(deserializer: D) -> Result<Self, D::Error> {
+        decode_message(deserializer).map(Self)
+    }
 }
 
 /// The reason why a backup lacks service accounts and grants.
@@ -145,6 +173,8 @@ pub(crate) struct StreamEntry {
     /// The stream's consumer groups and work queues in all regions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<GroupEntry>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub contract: Option<Encoded<v1::StreamContract>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -153,7 +183,7 @@ pub(crate) struct GroupEntry {
     /// The group's region, or the region in which a global group was active.
     pub region: String,
     /// The group's settings and progress. Stored as protobuf in base64, so that new settings need no change here.
-    #[serde(serialize_with = "encode_state", deserialize_with = "decode_state")]
+    #[serde(serialize_with = "encode_message", deserialize_with = "decode_message")]
     pub state: v1::GroupState,
 }
 
@@ -163,13 +193,13 @@ impl GroupEntry {
     }
 }
 
-fn encode_state<S: serde::Serializer>(state: &v1::GroupState, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(&STANDARD.encode(state.encode_to_vec()))
+fn encode_message<S: serde::Serializer, T: Message>(message: &T, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(&STANDARD.encode(message.encode_to_vec()))
 }
 
-fn decode_state<'a, D: serde::Deserializer<'a>>(deserializer: D) -> Result<v1::GroupState, D::Error> {
+fn decode_message<'a, D: serde::Deserializer<'a>, T: Message + Default>(deserializer: D) -> Result<T, D::Error> {
     let bytes = STANDARD.decode(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)?;
-    v1::GroupState::decode(bytes.as_slice()).map_err(serde::de::Error::custom)
+    T::decode(bytes.as_slice()).map_err(serde::de::Error::custom)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -366,6 +396,7 @@ mod tests {
             deferred: Vec::new(),
             as_of: None,
             groups: Vec::new(),
+            contract: None,
         };
         assert_eq!(stream.settings().unwrap(), settings);
         Manifest {
@@ -382,6 +413,7 @@ mod tests {
             tenant_regions: BTreeMap::new(),
             terms: None,
             share_groups: BTreeMap::new(),
+            schemas: BTreeMap::new(),
             streams: vec![stream],
         }
     }

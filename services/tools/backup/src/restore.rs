@@ -22,6 +22,7 @@ use crate::key_order::KeyOrderedPublisher;
 use crate::manifest::{Manifest, StreamEntry, TenantRegions};
 use crate::merge::{MergedBatches, decode_records};
 use crate::residency::RestoreRegions;
+use crate::schema_restore::{SchemaPlan, find_contract_conflict, restore_contract};
 use crate::size_limit::SizeLimitOverride;
 use crate::usage::{InvoiceHistory, InvoiceNumbers, LastInvoicedMonth};
 use crate::{BackupError, BackupLocation, BackupProgress, Finding, ProgressCallback};
@@ -39,6 +40,8 @@ pub struct RestoreOptions {
     pub new_stream_name: Option<String>,
     /// Restore only missing streams, and leave existing streams and permissions unchanged.
     pub restores_only_missing_streams: bool,
+    /// Restore no schemas, schema settings or stream contracts.
+    pub skips_schemas: bool,
 }
 
 /// The changes that a restore would make.
@@ -57,6 +60,7 @@ pub struct RestorePlan {
     pub billing_counts: TermsBack,
     /// Warnings about the rate cards to restore.
     pub billing_warnings: Vec<String>,
+    pub schemas: SchemaPlan,
     /// The number of consumer groups and work queues in the selected streams.
     pub group_count: usize,
     /// Messages that describe which events of the selected streams are missing from the backup, and why.
@@ -156,7 +160,7 @@ pub struct RestoreSummary {
     /// The streams that were not fully restored because an event exceeded the stream's size limit and the limit could
     /// not be raised.
     pub oversized_event_streams: Vec<Finding>,
-    /// One message for each organisation, quota, budget or rate card that the cluster refused to restore.
+    /// One message for each billing resource, setting or contract that the cluster refused to restore.
     pub rejection_messages: Vec<String>,
     /// The outcome for consumer groups and work queues.
     pub groups: RestoredGroups,
@@ -293,6 +297,12 @@ pub async fn plan_restore(
         {
             state = StreamState::Conflict(reason);
         }
+        if matches!(state, StreamState::Empty | StreamState::Partial(_))
+            && event_count > 0
+            && let Some(reason) = Box::pin(find_contract_conflict(&client, &tenant, &name)).await?
+        {
+            state = StreamState::Conflict(reason);
+        }
         streams.push(StreamPlan {
             tenant,
             name,
@@ -303,6 +313,19 @@ pub async fn plan_restore(
             existing_events,
             restored_end: restored_end_cursor,
         });
+    }
+    let mut schemas = SchemaPlan::default();
+    for (tenant, saved) in std::mem::take(&mut manifest.schemas) {
+        let to_restore = streams.iter().zip(&manifest.streams).filter(|(plan, _)| {
+            plan.tenant == tenant
+                && matches!(plan.state, StreamState::New | StreamState::Empty | StreamState::Partial(_))
+        });
+        let is_partial = options.stream.is_some() || options.restores_only_missing_streams;
+        let only_for: Option<Vec<_>> = is_partial.then(|| to_restore.map(|(_, entry)| entry).collect());
+        if only_for.as_ref().is_none_or(|entries| !entries.is_empty()) {
+            let client = tenant_client(client, &tenant, idle_timeout)?;
+            Box::pin(schemas.add_tenant(&client, &tenant, saved, &archive, only_for)).await?;
+        }
     }
     if let Some(terms) = manifest.terms.take() {
         manifest.terms = Some(Box::pin(terms.missing_from_cluster(client, idle_timeout)).await?);
@@ -323,6 +346,7 @@ pub async fn plan_restore(
         grant_count: access.map_or(0, |access| access.grants.len()),
         billing_counts: manifest.terms.as_ref().map(Terms::count).unwrap_or_default(),
         billing_warnings,
+        schemas,
         skips_conflicts: options.restores_only_missing_streams,
         tenants_to_restrict: regions.tenants_to_restrict,
         archive,
@@ -359,6 +383,10 @@ fn filter_manifest(
     manifest.tenants.retain(|tenant| matches_tenant(tenant));
     manifest.tenant_regions.retain(|tenant, _| matches_tenant(tenant));
     manifest.share_groups.retain(|tenant, _| matches_tenant(tenant));
+    manifest.schemas.retain(|tenant, _| matches_tenant(tenant) && !options.skips_schemas);
+    if options.skips_schemas {
+        manifest.streams.iter_mut().for_each(|entry| entry.contract = None);
+    }
     if let Some(name) = &options.stream {
         let tenants: Vec<&str> = manifest
             .streams
@@ -469,6 +497,9 @@ pub async fn restore(
     if !conflicts.is_empty() && !plan.skips_conflicts {
         return Err(BackupError::Input(conflict_message(&conflicts, plan.streams.len() > 1)));
     }
+    if let Some(message) = plan.schemas.conflict_message() {
+        return Err(BackupError::Input(message));
+    }
     let admin = client.admin();
     let existing_tenants: Vec<String> =
         admin.list_tenants().await?.into_iter().map(|tenant| tenant.name).collect();
@@ -477,6 +508,7 @@ pub async fn restore(
         let is_tenant_needed = plan.manifest.access.is_some()
             || billing_tenants.contains(tenant)
             || plan.manifest.share_groups.contains_key(tenant)
+            || plan.schemas.changes_tenant(tenant)
             || plan.streams.iter().any(|stream| stream.tenant == *tenant);
         if let Some(regions) = plan.tenants_to_restrict.get(tenant).filter(|_| is_tenant_needed) {
             Box::pin(admin.create_restricted_tenant(tenant, regions)).await?;
@@ -507,7 +539,9 @@ pub async fn restore(
             admin.create_grant(v1::Grant { principal, role, resource }).await?;
         }
     }
-    let (mut summary, mut streams_with_groups) = (RestoreSummary::default(), Vec::new());
+    let rejection_messages = Box::pin(plan.schemas.run(client, idle_timeout)).await?;
+    let mut summary = RestoreSummary { rejection_messages, ..RestoreSummary::default() };
+    let mut streams_with_groups = Vec::new();
     for (stream, stream_entry) in plan.streams.iter().zip(&plan.manifest.streams) {
         let new_finding = |reason: &String| Finding {
             stream: format!("{}/{}", stream.tenant, stream.name),
@@ -559,6 +593,12 @@ pub async fn restore(
                 }
             }
         }
+        // The contract follows the events, because old events may violate it.
+        let is_left_unchanged = plan.skips_conflicts && stream.state == StreamState::Complete;
+        if summary.stream_count > stream_count_before && !is_left_unchanged {
+            let client = tenant_client(client, &stream.tenant, idle_timeout)?;
+            summary.rejection_messages.extend(Box::pin(restore_contract(&client, stream_entry, &stream.name)).await?);
+        }
         if summary.stream_count > stream_count_before && !stream_entry.groups.is_empty() {
             let mut end = tenant_client(client, &stream.tenant, idle_timeout)?.latest(&stream.name).await?;
             if let Some(cursor) = &stream.restored_end {
@@ -597,7 +637,7 @@ pub async fn restore(
     // Restore billing last, so that no quota throttles the restore. In a cluster that is not metering yet, this also
     // avoids billing the restored events a second time.
     if let Some(terms) = &plan.manifest.terms {
-        summary.rejection_messages = Box::pin(terms.put(&admin)).await?;
+        summary.rejection_messages.extend(Box::pin(terms.put(&admin)).await?);
     }
     for (tenant, groups) in &plan.manifest.share_groups {
         let admin = tenant_client(client, tenant, idle_timeout)?.admin();

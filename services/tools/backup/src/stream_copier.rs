@@ -400,6 +400,7 @@ impl<'a> StreamCopier<'a> {
             deferred: deferred_ranges,
             as_of: None,
             groups: Vec::new(),
+            contract: None,
         })
     }
 }

@@ -1,0 +1,219 @@
+//! Restores schemas with their ids before the events, and each stream's contract after its events.
+//!
+//! Existing versions, settings and contracts are never changed.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::time::Duration;
+
+use meridian_batch::{Limits, decode};
+use meridian_schema::framing::{KEY_SCHEMA_ID_HEADER, Payload, SchemaId, VALUE_SCHEMA_ID_HEADER};
+use meridian_schema_store::{Transfer, import_batches, split_context, with_references};
+use meridian_sdk::{Client, SdkError, v1};
+use uuid::Uuid;
+
+use crate::archive::Archive;
+use crate::manifest::{Encoded, SchemaRegistry, StreamEntry};
+use crate::merge::MergedBatches;
+use crate::schemas::{read_contract, read_registry};
+use crate::BackupError;
+use crate::create::tenant_client;
+
+/// Maximum number of conflicting ids that are listed for a tenant.
+const MAX_LISTED_CONFLICTS: usize = 10;
+
+/// The schemas and settings that a restore would add.
+#[derive(Debug, Default)]
+pub struct SchemaPlan {
+    /// The reasons why the schemas cannot be restored. Any of them fails the whole restore.
+    pub conflicts: Vec<String>,
+    missing_by_tenant: BTreeMap<String, SchemaRegistry>,
+}
+
+impl SchemaPlan {
+    /// Returns the number of schema versions to restore.
+    pub fn version_count(&self) -> usize {
+        self.missing_by_tenant.values().map(|missing| missing.versions.len()).sum()
+    }
+
+    /// Returns a message that lists the conflicts and the remedies, if there are any conflicts.
+    pub fn conflict_message(&self) -> Option<String> {
+        (!self.conflicts.is_empty()).then(|| {
+            format!(
+                "cannot restore the backup's schemas; nothing was changed.\n{}\nRestore into another cluster, or add \
+                 --skip-schemas to restore the events without their schemas",
+                self.conflicts.join("\n")
+            )
+        })
+    }
+
+    pub(crate) fn changes_tenant(&self, tenant: &str) -> bool {
+        self.missing_by_tenant.contains_key(tenant)
+    }
+
+    /// Compares one tenant's registry with the cluster's. If `only_for` is set, selects only the schemas of those streams.
+    pub(crate) async fn add_tenant(
+        &mut self,
+        client: &Client,
+        tenant: &str,
+        mut saved: SchemaRegistry,
+        archive: &Archive,
+        only_for: Option<Vec<&StreamEntry>>,
+    ) -> Result<(), BackupError> {
+        let existing = match read_registry(&client.admin()).await {
+            Err(error) if error.is_not_found() => Some(SchemaRegistry::default()),
+            existing => existing?,
+        };
+        let Some(existing) = existing else {
+            self.conflicts.push(format!("{tenant}: the cluster has no schema registry; upgrade it to release 0.3.0"));
+            return Ok(());
+        };
+        let mut transfer = Transfer::plan(&saved.versions, &existing.versions);
+        if let Some(streams) = only_for {
+            // The events are read only if the cluster lacks some of the tenant's schemas.
+            if transfer != Transfer::default() {
+                let selected = select_versions(&saved.versions, archive, &streams).await?;
+                transfer = Transfer::plan(&selected, &existing.versions);
+            }
+            let subjects: BTreeSet<&String> = transfer.additions.iter().map(|version| &version.subject).collect();
+            saved.settings.retain(|level, _| subjects.contains(level));
+        }
+        self.conflicts.extend(transfer.mismatches.iter().take(MAX_LISTED_CONFLICTS).map(|version| {
+            format!(
+                "{tenant}: the cluster uses id {} for a different schema, version {} of subject {}",
+                version.id, version.version, version.subject
+            )
+        }));
+        saved.settings.retain(|level, _| !existing.settings.contains_key(level));
+        let missing = SchemaRegistry { versions: transfer.additions, settings: saved.settings };
+        if missing != SchemaRegistry::default() {
+            self.missing_by_tenant.insert(tenant.to_owned(), missing);
+        }
+        Ok(())
+    }
+
+    /// Adds the versions and the settings. Returns a message for each setting that the cluster rejects.
+    pub(crate) async fn run(&self, client: &Client, idle_timeout: Duration) -> Result<Vec<String>, BackupError> {
+        let mut rejections = Vec::new();
+        for (tenant, missing) in &self.missing_by_tenant {
+            let admin = tenant_client(client, tenant, idle_timeout)?.admin();
+            for versions in import_batches(&missing.versions) {
+                admin.import_schemas(v1::ImportSchemasRequest { versions, ..Default::default() }).await?;
+            }
+            // In reverse order, a subject precedes its context and the tenant, whose read-only mode would block it.
+            for (level, Encoded(settings)) in missing.settings.iter().rev() {
+                let request = v1::UpdateSchemaSettingsRequest {
+                    subject: level.clone(),
+                    settings: Some(*settings),
+                    force: true,
+                    ..Default::default()
+                };
+                match admin.update_schema_settings(request).await {
+                    Err(SdkError::Refused(reason)) => {
+                        rejections.push(format!("cannot restore a schema setting of tenant {tenant}: {reason}"));
+                    }
+                    Err(error) => return Err(error.into()),
+                    Ok(_) => {}
+                }
+            }
+        }
+        Ok(rejections)
+    }
+}
+
+/// Returns the versions of the streams' subjects, those that their events name, and the references of both.
+async fn select_versions(
+    versions: &[v1::SchemaVersion],
+    archive: &Archive,
+    streams: &[&StreamEntry],
+) -> Result<Vec<v1::SchemaVersion>, BackupError> {
+    let ids_of = |version: &v1::SchemaVersion| {
+        let guid = Uuid::try_parse(&version.guid).unwrap_or_default();
+        [SchemaId::Number(version.id), SchemaId::Guid(guid.into_bytes())]
+    };
+    let mut unused_ids: HashSet<SchemaId> = versions.iter().flat_map(ids_of).collect();
+    let mut subjects = BTreeSet::new();
+    for entry in streams {
+        let contract = with_explicit_subjects(entry);
+        subjects.extend([contract.key_subject, contract.value_subject]);
+        match remove_used_ids(&mut unused_ids, archive, entry).await {
+            // The restore of the stream reports the damage.
+            Err(BackupError::Damaged(_)) => {}
+            result => result?,
+        }
+    }
+    // An id is looked up in the default context and in the contexts of the streams' subjects.
+    let contexts: BTreeSet<&str> = subjects.iter().map(|subject| split_context(subject).0).chain(["."]).collect();
+    Ok(with_references(versions, |version| {
+        let [id, guid] = ids_of(version);
+        subjects.contains(&version.subject)
+            || !unused_ids.contains(&guid)
+            || (!unused_ids.contains(&id) && contexts.contains(split_context(&version.subject).0))
+    }))
+}
+
+async fn remove_used_ids(
+    ids: &mut HashSet<SchemaId>,
+    archive: &Archive,
+    entry: &StreamEntry,
+) -> Result<(), BackupError> {
+    let mut batches = MergedBatches::new(archive, entry);
+    while let Some(batch) = batches.next().await? {
+        let Ok(records) = decode(batch.bytes, &Limits::FOR_STORED_BATCHES) else { break };
+        for event in records.borrowed([KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER]) {
+            for (data, header) in [event.key, event.value].into_iter().zip(event.headers) {
+                if let Ok(Payload { id: Some(id), .. }) = Payload::parse(data.unwrap_or_default(), header) {
+                    ids.remove(&id);
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns a stream's contract with the subjects that are otherwise derived from the stream's name.
+fn with_explicit_subjects(entry: &StreamEntry) -> v1::StreamContract {
+    let mut contract = entry.contract.clone().unwrap_or_default().0;
+    for (subject, part) in [(&mut contract.key_subject, "key"), (&mut contract.value_subject, "value")] {
+        if subject.is_empty() {
+            *subject = format!("{}-{part}", entry.name);
+        }
+    }
+    contract
+}
+
+/// Returns why events cannot be restored into the existing stream, if its contract could reject them.
+pub(crate) async fn find_contract_conflict(
+    client: &Client,
+    tenant: &str,
+    stream: &str,
+) -> Result<Option<String>, BackupError> {
+    let contract = read_contract(&client.admin(), stream).await?;
+    let is_enforced = !contract.report_only && (contract.key_enforcement != 0 || contract.value_enforcement != 0);
+    Ok(is_enforced.then(|| {
+        format!(
+            "the stream's contract could reject old events; suspend it during the restore with `meridian schema \
+             contract {stream} --tenant {tenant} --report-only`"
+        )
+    }))
+}
+
+/// Gives `stream` the contract of `entry`, unless it has one. A renamed stream keeps its subjects. Returns a message if
+/// the cluster rejects the contract.
+pub(crate) async fn restore_contract(
+    client: &Client,
+    entry: &StreamEntry,
+    stream: &str,
+) -> Result<Option<String>, BackupError> {
+    let (admin, Some(Encoded(saved))) = (client.admin(), &entry.contract) else { return Ok(None) };
+    if read_contract(&admin, stream).await? != v1::StreamContract::default() {
+        return Ok(None);
+    }
+    let contract = if stream == entry.name { saved.clone() } else { with_explicit_subjects(entry) };
+    match admin.put_stream_contract(stream, contract).await {
+        Ok(_) => Ok(None),
+        Err(SdkError::Refused(reason)) => {
+            Ok(Some(format!("cannot restore the contract of {}/{stream}: {reason}", entry.tenant)))
+        }
+        Err(error) => Err(error.into()),
+    }
+}

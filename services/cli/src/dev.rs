@@ -41,8 +41,8 @@ pub struct Args {
     /// Data directory. If it already contains a cluster, that cluster is restarted.
     #[arg(long, value_name = "DIR", default_value = "./data")]
     data: PathBuf,
-    /// First client port. Peer ports start at PORT+100, admin ports at PORT+200 and Kafka ports at PORT+300. Default:
-    /// any free ports.
+    /// First client port. Peer ports start at PORT+100, admin ports at PORT+200, Kafka ports at PORT+300 and schema
+    /// registry ports at PORT+400. Default: any free ports.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     base_port: Option<u16>,
     /// Simulated round-trip times between regions, such as us-eu=80ms,us-ap=150ms.
@@ -83,6 +83,7 @@ pub async fn run(args: Args) -> Outcome {
         wan_round_trips: args.wan,
         secure: args.secure,
         enable_kafka: args.kafka,
+        enable_schema_registry: true,
         respawn: args.respawn,
         ..DevOptions::new(args.data)
     };
@@ -154,6 +155,12 @@ fn print_summary(cluster: &LocalCluster) -> Result<(), Failure> {
         let kafka_addresses: Vec<String> = region.nodes.into_iter().filter_map(|node| node.kafka).collect();
         if !kafka_addresses.is_empty() {
             output::print_line(format_args!("Kafka in {}: {}", region.name, kafka_addresses.join(",")))?;
+        }
+    }
+    for region in cluster.cluster_file().regions {
+        let urls: Vec<String> = region.nodes.into_iter().filter_map(|node| node.schema_registry).collect();
+        if !urls.is_empty() {
+            output::print_line(format_args!("schema registry in {}: {}", region.name, urls.join(",")))?;
         }
     }
     let cluster_file = cluster.cluster_file();

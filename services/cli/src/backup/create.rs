@@ -8,7 +8,7 @@ use meridian_terminal::{human, output};
 use serde_json::json;
 
 use super::{
-    LocationOutputArgs, RegionArgs, format_streams, print_omissions, progress_printer, streams_json,
+    LocationOutputArgs, RegionArgs, format_schema_count_suffix, format_streams, print_omissions, progress_printer, streams_json,
     to_failure,
 };
 
@@ -59,16 +59,17 @@ pub async fn run(args: Args) -> Outcome {
     );
     if args.destination.json {
         output::print_json(&json!({
-            "backup": backup_number, "cluster": cluster_uuid, "streams": stream_count, "groups": summary.group_count, "unseen": inaccessible_stream_count, "events": event_count,
+            "backup": backup_number, "cluster": cluster_uuid, "streams": stream_count, "groups": summary.group_count, "schemas": summary.schema_count, "unseen": inaccessible_stream_count, "events": event_count,
             "new_events": new_event_count, "new_bytes": new_bytes, "lacking": omissions, "incomplete": summary.incomplete_stream_count, "deleted": streams_json(&summary.deleted_streams),
             "kept_elsewhere": summary.older_events_by_region.iter().map(|(region, entries)| (region, streams_json(entries))).collect::<BTreeMap<_, _>>(),
         }))?;
     } else {
         output::print_line(format_args!(
-            "backup {backup_number} in {}: {}, {}; new: {} ({})",
+            "backup {backup_number} in {}: {}, {}{}; new: {} ({})",
             location.name(),
             human::pluralise(stream_count as u64, "stream"),
             human::events(event_count),
+            format_schema_count_suffix(summary.schema_count),
             human::events(new_event_count),
             human::bytes(new_bytes)
         ))?;

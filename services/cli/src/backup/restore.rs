@@ -11,7 +11,7 @@ use meridian_terminal::{human, output};
 use meridian_types::{StreamName, TenantName};
 use serde_json::{Value, json};
 
-use super::{LocationOutputArgs, RegionArgs, print_omissions, progress_printer, to_failure};
+use super::{LocationOutputArgs, RegionArgs, format_schema_count_suffix, print_omissions, progress_printer, to_failure};
 use crate::{retention, stream};
 
 const METERING_RESTART_NOTICE: &str = "usage metering restarts from zero in this cluster. To see earlier usage and invoices, run `meridian \
@@ -38,6 +38,9 @@ pub struct Args {
     /// permissions are unchanged.
     #[arg(long, conflicts_with = "stream")]
     missing_only: bool,
+    /// Do not restore schemas, schema settings or stream contracts.
+    #[arg(long)]
+    skip_schemas: bool,
     /// Show what would be restored, without changing anything.
     #[arg(long)]
     dry_run: bool,
@@ -55,6 +58,7 @@ pub async fn run(args: Args) -> Outcome {
         stream: args.stream.map(|name| name.to_string()),
         new_stream_name: args.rename.map(|name| name.to_string()),
         restores_only_missing_streams: args.missing_only,
+        skips_schemas: args.skip_schemas,
     };
     let plan = meridian_backup::plan_restore(
         &backup_location,
@@ -98,13 +102,13 @@ pub async fn run(args: Args) -> Outcome {
         output::print_json(&json!({
             "backup": plan.backup_number, "streams": summary.stream_count, "published": summary.published_event_count, "service_accounts": service_accounts_text, "grants": grants,
             "passed_by": findings_json(&summary.skipped_streams), "damaged": findings_json(&summary.damaged_streams), "too_large": findings_json(&summary.oversized_event_streams),
-            "terms": plan.billing_counts, "refused": summary.rejection_messages, "lacking": plan.gap_messages,
+            "terms": plan.billing_counts, "schemas": plan.schemas.version_count(), "refused": summary.rejection_messages, "lacking": plan.gap_messages,
             "groups": summary.groups.restored_count, "repeated": summary.groups.redelivered_events, "failed_groups": summary.groups.failure_messages,
             "not_redrivable": summary.groups.orphaned_dead_letters, "invoiced_through": summary.invoiced_through,
         }))?;
     } else {
         output::print_line(format_args!(
-            "backup {} restored{}: {}, {} published; {}, {}{}{}",
+            "backup {} restored{}: {}, {} published; {}, {}{}{}{}",
             plan.backup_number,
             if !has_failed && summary.skipped_streams.is_empty() { "" } else { " in part" },
             human::pluralise(summary.stream_count as u64, "stream"),
@@ -112,7 +116,8 @@ pub async fn run(args: Args) -> Outcome {
             human::pluralise(plan.service_account_count as u64, "service account"),
             human::pluralise(plan.grant_count as u64, "grant"),
             format_billing_counts(plan.billing_counts),
-            format_group_count_suffix(summary.groups.restored_count)
+            format_group_count_suffix(summary.groups.restored_count),
+            format_schema_count_suffix(plan.schemas.version_count())
         ))?;
     }
     let is_damaged = |name: &str| summary.damaged_streams.iter().any(|finding| finding.stream == name);
@@ -277,7 +282,7 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
         StreamState::Conflict(reason) if skip_conflicts => format!("skip: {reason}"),
         StreamState::Conflict(reason) | StreamState::Damaged(reason) => format!("cannot restore: {reason}"),
     };
-    let can_restore = plan.streams.iter().all(|stream| match stream.state {
+    let can_restore = plan.schemas.conflicts.is_empty() && plan.streams.iter().all(|stream| match stream.state {
         StreamState::Conflict(_) => skip_conflicts,
         StreamState::Damaged(_) => false,
         _ => true,
@@ -289,7 +294,7 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
         output::print_json(&json!({
             "backup": plan.backup_number, "cluster": plan.cluster_uuid, "possible": can_restore, "streams": streams.collect::<Vec<_>>(),
             "service_accounts": plan.service_account_count, "grants": plan.grant_count, "terms": plan.billing_counts, "groups": plan.group_count,
-            "lacking": plan.gap_messages,
+            "lacking": plan.gap_messages, "schemas": plan.schemas.version_count(), "schema_conflicts": plan.schemas.conflicts,
         }))?;
     } else {
         output::print_line(format_args!("{:<40} {:>14}  ACTION", "STREAM", "EVENTS"))?;
@@ -303,10 +308,11 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
         }
         let service_accounts_text = human::pluralise(plan.service_account_count as u64, "service account");
         output::print_line(format_args!(
-            "{service_accounts_text}, {}{}{}",
+            "{service_accounts_text}, {}{}{}{}",
             human::pluralise(plan.grant_count as u64, "grant"),
             format_billing_counts(plan.billing_counts),
-            format_group_count_suffix(plan.group_count)
+            format_group_count_suffix(plan.group_count),
+            format_schema_count_suffix(plan.schemas.version_count())
         ))?;
         if plan.billing_counts.begins_metering {
             eprintln!("{METERING_RESTART_NOTICE}");
@@ -315,6 +321,9 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
     if can_restore {
         check_retention(plan)?;
         return Ok(Exit::Ok);
+    }
+    if let Some(message) = plan.schemas.conflict_message() {
+        return Err(Failure { exit_code: Exit::CheckFailed, message });
     }
     let has_conflict = plan.streams.iter().any(|stream| matches!(stream.state, StreamState::Conflict(_)));
     let message = match (has_conflict && !skip_conflicts, plan.streams.len()) {

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::connection::ConnectionArgs;
 use crate::file::{FileArgs, SchemaFile, read_text};
-use crate::registry::{suggest_subjects, to_failure, with_subject_suggestions};
+use crate::registry::{latest_version, suggest_subjects, with_subject_suggestions};
 use crate::values::{Compatibility, CompatibilityPolicy, parse_version};
 
 pub const USAGE: &str = "meridian schema check [OPTIONS] <SUBJECT> <FILE>
@@ -111,13 +111,7 @@ async fn check_against_subject(args: &CheckArgs, path: &Path) -> Result<Report, 
         ..Default::default()
     };
     let response = with_subject_suggestions(&admin, subject, admin.check_schema(request).await).await?;
-    let request = v1::ListSchemaVersionsRequest {
-        subject: subject.clone(),
-        latest_only: true,
-        omit_text: true,
-        ..Default::default()
-    };
-    if admin.list_schema_versions(request).await.map_err(to_failure)?.is_empty() {
+    if latest_version(&admin, subject).await?.is_none() {
         eprintln!(
             "meridian: subject {subject:?} has no versions{}, so any valid schema is compatible; add --version latest \
              to fail instead",

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::connection::ConnectionArgs;
 use crate::event_part::{ANY_SUBJECT, EventPart};
-use crate::registry::{LATEST_VERSION, RegisteredSchema, to_failure};
+use crate::registry::{latest_version, to_failure};
 use crate::values::{Enforcement, SchemaFormat};
 
 /// Arguments for `schema contract`.
@@ -134,11 +134,11 @@ async fn describe_part(
     if subject == ANY_SUBJECT {
         return Ok(format!("enforcement {enforcement}, any subject"));
     }
-    let latest = match RegisteredSchema::fetch(admin, &subject, LATEST_VERSION).await {
-        Ok(schema) => {
-            format!("{}, version {}", SchemaFormat::of(&schema.definition()), schema.version.version)
+    let latest = match latest_version(admin, &subject).await? {
+        Some(latest) => {
+            format!("{}, version {}", SchemaFormat::of(&latest.schema.unwrap_or_default()), latest.version)
         }
-        Err(error) if error.registry_code().is_some() => {
+        None => {
             if enforcement != Enforcement::Unspecified {
                 eprintln!(
                     "meridian: warning: subject {subject:?} has no schema, so every {part} violates the contract; \
@@ -147,7 +147,6 @@ async fn describe_part(
             }
             "no schema".to_owned()
         }
-        Err(error) => return Err(to_failure(error)),
     };
     Ok(format!("enforcement {enforcement}, subject {subject} ({latest})"))
 }

@@ -16,11 +16,11 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use crate::event_part::{EventPart, contract_or_default};
-use crate::registry::{parse_definition, to_failure};
+use crate::registry::{ALL_CONTEXTS, parse_definition, to_failure};
 
 /// Number of unknown ids that are looked up one by one. After that, ids are first compared with a list of all registered
 /// ids, so that a stream of arbitrary binary data does not cause a request for each event.
-const MAX_UNKNOWN_ID_LOOKUPS: usize = 100;
+const MAX_UNKNOWN_ID_LOOKUPS: usize = 10;
 /// Time for which the list of registered ids is used before it is fetched again.
 const ID_LIST_LIFETIME: Duration = Duration::from_secs(10);
 
@@ -82,7 +82,8 @@ impl Decoder {
         let Ok(payload) = Payload::parse(data, part.schema_id_header(&event.headers)) else {
             return Ok(None);
         };
-        let Some(id) = payload.id else { return Ok(None) };
+        // Ids start at 1. Small big-endian numbers, which are common as keys, look like id 0.
+        let Some(id) = payload.id.filter(|id| *id != SchemaId::Number(0)) else { return Ok(None) };
         if !self.schemas.contains_key(&(part, id)) && !self.is_listed_as_unknown(id) {
             Box::pin(self.load_schema(part, id)).await.map_err(to_failure)?;
         }
@@ -134,24 +135,47 @@ impl Decoder {
                 v1::GetSchemaRequest { guid: Uuid::from_bytes(guid).to_string(), ..Default::default() }
             }
         };
-        let cached = none_if_rejected(self.admin.get_schema(request).await)?.and_then(|response| {
-            let id = response.id;
-            let schema = parse_definition(&response.schema.unwrap_or_default(), &response.dependencies)
-                .inspect_err(|reason| {
-                    eprintln!("meridian: warning: cannot decode events of schema {id}: {reason}")
-                });
-            Some(CachedSchema { id, schema: schema.ok()?, has_warned: false })
-        });
+        let cached =
+            none_if_rejected(find_schema(&self.admin, request).await)?.flatten().and_then(|response| {
+                let id = response.id;
+                let schema = parse_definition(&response.schema.unwrap_or_default(), &response.dependencies)
+                    .inspect_err(|reason| {
+                        eprintln!("meridian: warning: cannot decode events of schema {id}: {reason}")
+                    });
+                Some(CachedSchema { id, schema: schema.ok()?, has_warned: false })
+            });
         self.unknown_id_count += usize::from(cached.is_none());
         self.schemas.insert((part, id), cached);
         Ok(())
     }
 }
 
+/// Returns a schema if it is registered. Lists its versions first, because a disconnected region answers a listing, but
+/// fails a request for an unknown id with CATALOG_UNAVAILABLE. Consuming must not depend on the catalog.
+async fn find_schema(
+    admin: &Admin,
+    request: v1::GetSchemaRequest,
+) -> Result<Option<v1::GetSchemaResponse>, SdkError> {
+    let subject_prefix =
+        if request.guid.is_empty() { request.subject.clone() } else { ALL_CONTEXTS.to_owned() };
+    let listing = v1::ListSchemaVersionsRequest {
+        subject_prefix,
+        id: request.id,
+        guid: request.guid.clone(),
+        include_deleted: true,
+        omit_text: true,
+        ..Default::default()
+    };
+    if admin.list_schema_versions(listing).await?.is_empty() {
+        return Ok(None);
+    }
+    admin.get_schema(request).await.map(Some)
+}
+
 /// Lists the ids and GUIDs of all contexts.
 async fn list_registered_ids(admin: &Admin) -> Result<HashSet<SchemaId>, SdkError> {
     let request = v1::ListSchemaVersionsRequest {
-        subject_prefix: ":*:".to_owned(),
+        subject_prefix: ALL_CONTEXTS.to_owned(),
         include_deleted: true,
         omit_text: true,
         ..Default::default()

@@ -10,6 +10,9 @@ use crate::values::SchemaFormat;
 /// The version number that selects a subject's latest version.
 pub const LATEST_VERSION: u32 = 0;
 
+/// The subject prefix that selects all schema contexts.
+pub const ALL_CONTEXTS: &str = ":*:";
+
 pub const SUBJECT_NOT_FOUND: u32 = 40401;
 pub const VERSION_NOT_FOUND: u32 = 40402;
 const INCOMPATIBLE: u32 = 409;
@@ -81,6 +84,17 @@ pub async fn fetch_dependencies(
         }
     }
     Ok(dependencies)
+}
+
+/// Returns a subject's latest version without its text, or `None` if it has none. Works in a disconnected region.
+pub async fn latest_version(admin: &Admin, subject: &str) -> Result<Option<v1::SchemaVersion>, Failure> {
+    let request = v1::ListSchemaVersionsRequest {
+        subject: subject.to_owned(),
+        latest_only: true,
+        omit_text: true,
+        ..Default::default()
+    };
+    Ok(admin.list_schema_versions(request).await.map_err(to_failure)?.pop())
 }
 
 /// Lists the subjects of the default context.

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::connection::ConnectionArgs;
 use crate::file::{FileArgs, SchemaFile};
 use crate::registry::{
-    LATEST_VERSION, RegisteredSchema, SUBJECT_NOT_FOUND, VERSION_NOT_FOUND, parse_definition,
+    ALL_CONTEXTS, LATEST_VERSION, RegisteredSchema, SUBJECT_NOT_FOUND, VERSION_NOT_FOUND, parse_definition,
     suggest_subjects, to_failure, with_subject_suggestions,
 };
 use crate::values::{SchemaFormat, parse_version};
@@ -137,7 +137,7 @@ pub async fn list(args: ListArgs) -> Result<(), Failure> {
     let admin = args.connection.admin()?;
     let request = v1::ListSchemaVersionsRequest {
         subject: args.subject.clone().unwrap_or_default(),
-        subject_prefix: args.prefix.unwrap_or_else(|| ":*:".to_owned()),
+        subject_prefix: args.prefix.unwrap_or_else(|| ALL_CONTEXTS.to_owned()),
         include_deleted: args.deleted,
         latest_only: args.subject.is_none(),
         omit_text: true,

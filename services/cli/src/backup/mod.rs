@@ -25,7 +25,7 @@ const MAX_LISTED_ITEMS: usize = 10;
 /// Backup commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Back up all streams, groups, queues, usage and the catalog to a directory or an S3-compatible store.
+    /// Back up all streams, groups, queues, schemas, usage and the catalog to a directory or an S3-compatible store.
     ///
     /// Later backups to the same location are incremental. Exits with code 1 if the backup is stored but incomplete.
     /// This happens if your credentials cannot access a stream, if a transaction blocks a partition, or if a gap in an
@@ -33,7 +33,7 @@ pub enum Command {
     Create(create::Args),
     /// Check the integrity of a backup, and optionally compare it with the cluster.
     Verify(verify::Args),
-    /// Restore streams, groups, queues and the catalog into the same cluster or a new one.
+    /// Restore streams, groups, queues, schemas and the catalog into the same cluster or a new one.
     Restore(restore::Args),
     /// Delete old backups, and any data that the remaining backups do not need.
     Prune(prune::Args),
@@ -156,6 +156,14 @@ fn format_streams(streams: &[StreamEventCount]) -> String {
         names.push(format!("and {} more (--json lists all)", streams.len() - MAX_LISTED_ITEMS));
     }
     names.join(", ")
+}
+
+/// Formats a count such as `, 2 schema versions`. Returns an empty string for zero.
+fn format_schema_count_suffix(count: usize) -> String {
+    match count {
+        0 => String::new(),
+        _ => format!(", {}", human::pluralise(count as u64, "schema version")),
+    }
 }
 
 /// Converts streams and their event counts to JSON.

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use meridian_schema::{JsonPolicy, Schema};
+use meridian_schema::{Incompatibility, JsonPolicy, Schema};
 use meridian_sdk::v1;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, output};
@@ -170,7 +170,7 @@ fn compare(
     policy: JsonPolicy,
 ) -> Vec<v1::SchemaIncompatibility> {
     let directions: &[bool] = match compatibility {
-        Compatibility::None => &[],
+        Compatibility::None => return Vec::new(),
         Compatibility::Backward | Compatibility::BackwardTransitive => &[true],
         Compatibility::Forward | Compatibility::ForwardTransitive => &[false],
         Compatibility::Full | Compatibility::FullTransitive => &[true, false],
@@ -178,25 +178,25 @@ fn compare(
     let mut incompatibilities = Vec::new();
     let skipped_count = first_checked_index(compatibility, earlier_schemas.len());
     for (version, (name, earlier)) in (1..).zip(earlier_schemas).skip(skipped_count) {
+        let mut report = |backward: bool, summary: String, all_found: Vec<Incompatibility>| {
+            incompatibilities.extend(all_found.into_iter().map(|found| v1::SchemaIncompatibility {
+                version,
+                backward,
+                message: format!("{summary} at {found} [{}]", found.rule),
+                rule: found.rule.to_owned(),
+                path: found.path,
+            }));
+        };
         for &backward in directions {
-            let (reader, writer, problem) = match backward {
-                true => (
-                    schema,
-                    earlier,
-                    format!("the new schema (reader) cannot read events of {name} (writer)"),
-                ),
-                false => (
-                    earlier,
-                    schema,
-                    format!("{name} (reader) cannot read events of the new schema (writer)"),
-                ),
+            let (reader, writer, summary) = if backward {
+                (schema, earlier, format!("the new schema (reader) cannot read {name} (writer)"))
+            } else {
+                (earlier, schema, format!("{name} (reader) cannot read the new schema (writer)"))
             };
-            for found in reader.incompatibilities_with_writer(writer, policy) {
-                let message = format!("{problem}: {found}");
-                let (path, rule) = (found.path, found.rule.to_owned());
-                incompatibilities.push(v1::SchemaIncompatibility { version, backward, path, rule, message });
-            }
+            report(backward, summary, reader.incompatibilities_with_writer(writer, policy));
         }
+        let summary = format!("the new schema cannot follow {name}");
+        report(true, summary, schema.incompatibilities_with_previous(earlier));
     }
     incompatibilities
 }
@@ -253,5 +253,24 @@ mod tests {
         assert_eq!(failures(Compatibility::ForwardTransitive), [(2, false)]);
         assert_eq!(failures(Compatibility::Full), [(2, false)]);
         assert_eq!(failures(Compatibility::FullTransitive), [(1, true), (2, false)]);
+    }
+
+    #[test]
+    fn reusing_a_reserved_number_is_incompatible_in_every_mode_but_none() {
+        let parse = |body: &str| {
+            Schema::parse(Format::Protobuf, &format!("syntax = \"proto3\"; message A {{ {body} }}"), &[])
+                .unwrap()
+        };
+        let (schema, earlier_schemas) =
+            (parse("string note = 1;"), [("old".to_owned(), parse("reserved 1;"))]);
+        for (compatibility, count) in [
+            (Compatibility::None, 0),
+            (Compatibility::Backward, 1),
+            (Compatibility::Forward, 1),
+            (Compatibility::Full, 1),
+        ] {
+            let found = compare(&schema, &earlier_schemas, compatibility, JsonPolicy::Strict);
+            assert_eq!(found.len(), count, "{compatibility}: {found:?}");
+        }
     }
 }

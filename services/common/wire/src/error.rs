@@ -83,9 +83,9 @@ reasons! {
     /// A batch exceeds the size limit, either as sent or after decompression.
     BatchTooLarge = "BATCH_TOO_LARGE" => InvalidArgument:
         "Send fewer events per batch.",
-    /// A batch is truncated, corrupt or inconsistent with its header.
+    /// A batch is malformed, or an event in it violates the stream's contract.
     BadBatch = "BAD_BATCH" => InvalidArgument:
-        "Fix the encoder: batches must use Kafka's RecordBatch v2 format.",
+        "Correct the event that the error message names. If it names none, fix the encoder: batches must use Kafka's RecordBatch v2 format.",
     /// A cursor is corrupt, belongs to another stream, or uses a newer format.
     BadCursor = "BAD_CURSOR" => InvalidArgument:
         "Use an unmodified cursor of this stream, or read from the start or from a time.",

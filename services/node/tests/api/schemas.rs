@@ -53,8 +53,13 @@ fn registration(subject: &str, schema: v1::SchemaDefinition) -> v1::RegisterSche
 }
 
 /// Returns the version and the id.
-async fn register(node: &TestNode, subject: &str, schema: v1::SchemaDefinition) -> Result<(u32, u32), ApiError> {
-    let version = unpack(registry(node).register_schema(registration(subject, schema)).await)?.version.unwrap();
+async fn register(
+    node: &TestNode,
+    subject: &str,
+    schema: v1::SchemaDefinition,
+) -> Result<(u32, u32), ApiError> {
+    let version =
+        unpack(registry(node).register_schema(registration(subject, schema)).await)?.version.unwrap();
     Ok((version.version, version.id))
 }
 
@@ -63,11 +68,16 @@ async fn get_schema(node: &TestNode, id: u32) -> Result<v1::GetSchemaResponse, A
 }
 
 fn settings_update(subject: &str, settings: v1::SchemaSettings) -> v1::UpdateSchemaSettingsRequest {
-    v1::UpdateSchemaSettingsRequest { subject: subject.into(), settings: Some(settings), ..Default::default() }
+    v1::UpdateSchemaSettingsRequest {
+        subject: subject.into(),
+        settings: Some(settings),
+        ..Default::default()
+    }
 }
 
 async fn delete(node: &TestNode, subject: &str, permanent: bool) -> Result<Vec<u32>, ApiError> {
-    let request = v1::DeleteSchemaVersionsRequest { subject: subject.into(), permanent, ..Default::default() };
+    let request =
+        v1::DeleteSchemaVersionsRequest { subject: subject.into(), permanent, ..Default::default() };
     Ok(unpack(registry(node).delete_schema_versions(request).await)?.versions)
 }
 
@@ -94,10 +104,12 @@ async fn registered_schema_is_found_in_any_spelling_and_survives_a_restart() {
     assert_eq!((version.version, version.id), (1, 1));
 
     let respelled = definition(SchemaFormat::Unspecified, &order.text.replace(',', " ,\n"));
-    let again = unpack(registry(&node).register_schema(registration("a/b", respelled.clone())).await).unwrap();
+    let again =
+        unpack(registry(&node).register_schema(registration("a/b", respelled.clone())).await).unwrap();
     assert_eq!((again.created, again.version.as_ref()), (false, Some(&version)));
     let lookup = async |subject: &str, schema: v1::SchemaDefinition| {
-        let request = v1::LookupSchemaRequest { subject: subject.into(), schema: Some(schema), ..Default::default() };
+        let request =
+            v1::LookupSchemaRequest { subject: subject.into(), schema: Some(schema), ..Default::default() };
         unpack(registry(&node).lookup_schema(request).await)
     };
     assert_eq!(lookup("a/b", respelled).await.unwrap().version.as_ref(), Some(&version));
@@ -145,9 +157,22 @@ async fn each_compatibility_mode_checks_its_directions_and_versions() {
     assert_eq!(check(v1::CheckSchemaRequest { version: Some(1), ..request.clone() }).await, [(1, true)]);
     assert!(check(v1::CheckSchemaRequest { subject: "new".into(), ..request.clone() }).await.is_empty());
 
-    let forward = v1::SchemaSettings { compatibility: SchemaCompatibility::Forward.into(), ..Default::default() };
+    let forward =
+        v1::SchemaSettings { compatibility: SchemaCompatibility::Forward.into(), ..Default::default() };
     registry(&node).update_schema_settings(settings_update("", forward)).await.unwrap();
     assert_eq!(register(&node, "s", request.schema.unwrap()).await, Ok((3, 3)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reserved_protobuf_number_cannot_be_used_again() {
+    let node = TestNode::start().await;
+    let order = |body: &str| {
+        definition(SchemaFormat::Protobuf, &format!("syntax = \"proto3\"; message Order {{ {body} }}"))
+    };
+    register(&node, "s", order("reserved 1;")).await.unwrap();
+    let message = assert_code(register(&node, "s", order("string note = 1;")).await, "409");
+    assert!(message.contains("RESERVED_NUMBER_REUSED"), "{message}");
+    assert_eq!(register(&node, "s", order("reserved 1; string note = 2;")).await, Ok((2, 2)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -213,7 +238,8 @@ async fn imported_versions_keep_their_ids_and_are_listed_in_pages() {
     assert_eq!(list_pages(&node, with_prefix("")).await, [["a/2", "a/5"], ["ab/1", "b/1"]]);
     let list = async |request| list_pages(&node, request).await.concat();
     assert_eq!(list(with_prefix(":.x:")).await, [":.x:a/1"]);
-    let latest = v1::ListSchemaVersionsRequest { latest_only: true, include_deleted: true, ..with_prefix(":*:a") };
+    let latest =
+        v1::ListSchemaVersionsRequest { latest_only: true, include_deleted: true, ..with_prefix(":*:a") };
     assert_eq!(list(latest).await, [":.x:a/1", "a/6", "ab/1"]);
     assert_eq!(list(v1::ListSchemaVersionsRequest { id: 10, ..with_prefix("") }).await, ["a/2"]);
     assert!(list(v1::ListSchemaVersionsRequest { subject: "c".into(), ..with_prefix("") }).await.is_empty());
@@ -261,13 +287,20 @@ async fn stream_manager_changes_only_the_subjects_of_the_stream() {
         assert_reason(register_as(&manager, subject).await, Reason::PermissionDenied, subject);
     }
     assert_reason(register_as(&reader, "other-value").await, Reason::PermissionDenied, "a consumer");
+    let with_id = v1::RegisterSchemaRequest { id: 7, ..registration("orders", record("R", &[])) };
+    let result = unpack(registry(&node).register_schema(with_api_key(with_id, &manager)).await);
+    assert_reason(result, Reason::PermissionDenied, "a chosen id");
 
     let set_mode = async |subject: &str, mode: v1::SchemaMode| {
         let update = settings_update(subject, v1::SchemaSettings { mode: mode.into(), ..Default::default() });
         unpack(registry(&node).update_schema_settings(with_api_key(update, &manager)).await)
     };
     set_mode("orders", v1::SchemaMode::ReadOnly).await.unwrap();
-    assert_reason(set_mode("", v1::SchemaMode::ReadOnly).await, Reason::PermissionDenied, "the tenant's mode");
+    assert_reason(
+        set_mode("", v1::SchemaMode::ReadOnly).await,
+        Reason::PermissionDenied,
+        "the tenant's mode",
+    );
     assert_reason(set_mode("orders", v1::SchemaMode::Import).await, Reason::PermissionDenied, "import mode");
 
     let get_as = async |key: &str, tenant: &str| {
@@ -283,10 +316,13 @@ async fn stream_manager_changes_only_the_subjects_of_the_stream() {
 async fn concurrent_registrations_are_checked_against_each_other() {
     let nodes = TestNode::start_regions(&["us", "eu"], |_| {}).await;
     let register_all = async |subject: &str, schemas: Vec<v1::SchemaDefinition>| {
-        join_all(nodes.iter().cycle().zip(schemas).map(|(node, schema)| register(node, subject, schema))).await
+        join_all(nodes.iter().cycle().zip(schemas).map(|(node, schema)| register(node, subject, schema)))
+            .await
     };
-    let compatible = (0..8).map(|index| record("R", &[(format!("f{}", index / 2).as_str(), "int")])).collect();
-    let results: Vec<(u32, u32)> = register_all("a", compatible).await.into_iter().map(Result::unwrap).collect();
+    let compatible =
+        (0..8).map(|index| record("R", &[(format!("f{}", index / 2).as_str(), "int")])).collect();
+    let results: Vec<(u32, u32)> =
+        register_all("a", compatible).await.into_iter().map(Result::unwrap).collect();
     assert!(results.chunks(2).all(|pair| pair[0] == pair[1]), "{results:?}");
     assert_eq!(BTreeSet::from_iter(results), BTreeSet::from([(1, 1), (2, 2), (3, 3), (4, 4)]));
 

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 
 use md5::{Digest as _, Md5};
+use meridian_enforcement::to_format;
 use meridian_schema::{MAX_SCHEMA_BYTES, Schema};
 use meridian_schema_store::{Digest, ErrorCode, Reference, RegistryError, Subject, TenantSchemas};
 use meridian_wire::{Message as _, v1};
 
-use crate::convert::{dependencies_to_wire, parse_schema, to_format};
+use crate::convert::{dependencies_to_wire, parse_schema};
 
 /// Maximum number of schemas that a schema references, directly or indirectly.
 const MAX_DEPENDENCIES: usize = 500;

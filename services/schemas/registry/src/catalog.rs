@@ -7,7 +7,7 @@ use meridian_gateway::Gateway;
 use meridian_gateway::schemas::{sync_schemas, with_schemas};
 use meridian_metadata::catalog::{Change, FeatureLevel, MAX_SCHEMA_COMMAND_BYTES, Outcome};
 use meridian_schema_store::{ErrorCode, RegistryError, SchemaStore, TenantSchemas};
-use meridian_types::TenantId;
+use meridian_types::{TenantId, Timestamp};
 use meridian_wire::{ApiError, Message as _, Reason, v1};
 use tokio::sync::Semaphore;
 
@@ -68,7 +68,8 @@ pub(crate) async fn find<T>(
 ) -> Result<T, ApiError> {
     let find_locally = || {
         with_schemas(gateway, tenant, |schemas| {
-            let find_mirrored = |error| schemas.mirrored.and_then(|mirrored| lookup(mirrored).ok()).ok_or(error);
+            let find_mirrored =
+                |error| schemas.mirrored.and_then(|mirrored| lookup(mirrored).ok()).ok_or(error);
             lookup(schemas.catalog).or_else(find_mirrored)
         })
     };
@@ -78,7 +79,9 @@ pub(crate) async fn find<T>(
     let sync_result = sync_schemas(gateway).await;
     find_locally().map_err(|error| match sync_result {
         Ok(()) => ApiError::from(error),
-        Err(cause) => unavailable_error(format!("{}; try again later. Its own result is: {error}", cause.message)),
+        Err(cause) => {
+            unavailable_error(format!("{}; try again later. Its own result is: {error}", cause.message))
+        }
     })
 }
 
@@ -125,7 +128,15 @@ pub(crate) async fn commit(
              still be used. Retry when a majority of the regions is reachable"
         ))
     })?;
-    Box::pin(gateway.raise_feature_level(FeatureLevel::V0_3)).await?;
+    if !gateway.catalog().state().has_feature_level(FeatureLevel::V0_3) {
+        // A raised level rules out a downgrade, so first try the command on the registry, which is still empty.
+        let mut store = gateway.catalog().state().schemas().clone();
+        let reply = store.apply(v1::SchemaCommand::clone(&command), Timestamp::default())?;
+        if reply.changes == 0 {
+            return Ok(reply);
+        }
+        Box::pin(gateway.raise_feature_level(FeatureLevel::V0_3)).await?;
+    }
     match Box::pin(gateway.commit_change(Change::Schemas(command))).await? {
         Outcome::SchemasChanged(reply) => Ok(reply),
         other => {

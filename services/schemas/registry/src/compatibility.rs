@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use meridian_gateway::Gateway;
-use meridian_schema::{JsonPolicy, Schema};
+use meridian_schema::{Incompatibility, JsonPolicy, Schema};
 use meridian_schema_store::{ErrorCode, RegistryError, SettingsLevel, Subject, TenantSchemas, Version};
 use meridian_wire::v1::SchemaCompatibility as Mode;
 use meridian_wire::{ApiError, v1};
@@ -106,20 +106,24 @@ fn find_incompatibilities(
         let existing = parse_schema(stored.format, &stored.text, &dependencies).map_err(|error| {
             error.code.error(format!("cannot compare with version {number}; delete that version: {error}"))
         })?;
-        for &backward in directions {
-            let (reader, writer, summary) = if backward {
-                (schema, &existing, format!("the new schema (reader) cannot read version {number} (writer)"))
-            } else {
-                (&existing, schema, format!("version {number} (reader) cannot read the new schema (writer)"))
-            };
-            let found = reader.incompatibilities_with_writer(writer, policy).into_iter();
-            incompatibilities.extend(found.map(|found| v1::SchemaIncompatibility {
+        let mut report = |found: Vec<Incompatibility>, backward: bool, summary: &str| {
+            incompatibilities.extend(found.into_iter().map(|found| v1::SchemaIncompatibility {
                 version: number,
                 backward,
                 message: format!("{summary} at {found} [{}]", found.rule),
                 rule: found.rule.to_owned(),
                 path: found.path,
             }));
+        };
+        let summary = format!("the new schema conflicts with version {number}");
+        report(schema.incompatibilities_with_previous(&existing), true, &summary);
+        for &backward in directions {
+            let (reader, writer, summary) = if backward {
+                (schema, &existing, format!("the new schema (reader) cannot read version {number} (writer)"))
+            } else {
+                (&existing, schema, format!("version {number} (reader) cannot read the new schema (writer)"))
+            };
+            report(reader.incompatibilities_with_writer(writer, policy), backward, &summary);
         }
         if incompatibilities.len() >= MAX_INCOMPATIBILITIES {
             incompatibilities.truncate(MAX_INCOMPATIBILITIES);

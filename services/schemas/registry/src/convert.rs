@@ -1,6 +1,7 @@
 //! Converts between stored schemas, parsed schemas and the API's messages.
 
-use meridian_schema::{Dependency, Format, Schema, SchemaError};
+use meridian_enforcement::to_format;
+use meridian_schema::{Dependency, Schema, SchemaError};
 use meridian_schema_store::{Digest, ErrorCode, Reference, RegistryError, TenantSchemas, Version};
 use meridian_wire::{ApiError, v1};
 use uuid::Uuid;
@@ -36,14 +37,6 @@ pub(crate) fn dependencies_to_wire(
     dependencies
         .map(|(name, schema)| v1::SchemaDependency { name: name.to_owned(), text: schema.text.to_string() })
         .collect()
-}
-
-pub(crate) fn to_format(format: v1::SchemaFormat) -> Format {
-    match format {
-        v1::SchemaFormat::Unspecified | v1::SchemaFormat::Avro => Format::Avro,
-        v1::SchemaFormat::Protobuf => Format::Protobuf,
-        v1::SchemaFormat::Json => Format::Json,
-    }
 }
 
 pub(crate) fn parse_schema(

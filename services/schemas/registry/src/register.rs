@@ -25,7 +25,11 @@ pub(crate) async fn register_schema(
     gateway: &Gateway,
     request: v1::RegisterSchemaRequest,
 ) -> Result<v1::RegisterSchemaResponse, ApiError> {
-    let tenant = gateway.admit_subject(&request.tenant, &request.subject)?.tenant;
+    // All subjects of a context share its ids, so choosing one needs the permission on the tenant.
+    let tenant = match request.id {
+        0 => gateway.admit_subject(&request.tenant, &request.subject)?.tenant,
+        _ => gateway.admit_tenant(&request.tenant)?.tenant,
+    };
     let subject = Subject::parse(&request.subject)?;
     let (request, deadline) = (Arc::new(request), Deadline::start());
     let reply = loop {

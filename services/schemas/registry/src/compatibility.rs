@@ -115,7 +115,7 @@ fn find_incompatibilities(
                 path: found.path,
             }));
         };
-        let summary = format!("the new schema conflicts with version {number}");
+        let summary = format!("the new schema cannot follow version {number}");
         report(schema.incompatibilities_with_previous(&existing), true, &summary);
         for &backward in directions {
             let (reader, writer, summary) = if backward {

@@ -1,0 +1,77 @@
+//! A consumer of typed values.
+
+use meridian_sdk::{Client, ConsumedEvent, Consumer, ConsumerOptions, Gap, Item, Mark};
+
+use crate::deserializer::Deserializer;
+use crate::error::{DecodeError, TypedError};
+use crate::schema::ValueSchema;
+
+/// An item returned by [`TypedConsumer::next`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TypedItem<T> {
+    /// An event that was decoded.
+    Event {
+        /// The decoded value. `None` is a tombstone.
+        value: Option<T>,
+        /// The event as it is stored.
+        event: ConsumedEvent,
+    },
+    /// An event that cannot be decoded. The consumer continues after it.
+    Undecodable {
+        /// Why the event cannot be decoded.
+        error: DecodeError,
+        /// The event as it is stored.
+        event: ConsumedEvent,
+    },
+    /// A range of offsets that no reachable region stores.
+    Gap(Gap),
+    /// A progress report, with the cursor to resume from.
+    Mark(Mark),
+}
+
+/// A [`Consumer`] whose events have values of type `T`.
+pub struct TypedConsumer<T> {
+    consumer: Consumer,
+    deserializer: Deserializer<T>,
+    /// An event whose schema is being fetched. It is kept here so that an error or a cancellation does not skip it.
+    pending: Option<ConsumedEvent>,
+}
+
+impl<T> TypedConsumer<T> {
+    /// Creates a consumer for a stream. It connects on the first call to [`TypedConsumer::next`].
+    ///
+    /// # Errors
+    /// The errors of [`Client::consumer`].
+    pub fn new(
+        client: &Client,
+        stream: &str,
+        schema: &ValueSchema<T>,
+        options: ConsumerOptions,
+    ) -> Result<Self, TypedError> {
+        let consumer = client.consumer(stream, options)?;
+        Ok(Self { consumer, deserializer: Deserializer::new(client, stream, schema), pending: None })
+    }
+
+    /// Waits for the next item. This method is cancel safe.
+    ///
+    /// # Errors
+    /// The errors of [`Consumer::next`], or [`TypedError::Registry`] if an event's schema could not be fetched. The next
+    /// call then tries that event again.
+    pub async fn next(&mut self) -> Result<TypedItem<T>, TypedError> {
+        let event = match self.pending.clone() {
+            Some(event) => event,
+            None => match self.consumer.next().await? {
+                Item::Event(event) => self.pending.insert(event).clone(),
+                Item::Gap(gap) => return Ok(TypedItem::Gap(gap)),
+                Item::Mark(mark) => return Ok(TypedItem::Mark(mark)),
+            },
+        };
+        let value = self.deserializer.value(&event).await?;
+        self.pending = None;
+        Ok(match value {
+            Ok(value) => TypedItem::Event { value, event },
+            Err(error) => TypedItem::Undecodable { error, event },
+        })
+    }
+}

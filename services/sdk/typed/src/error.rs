@@ -1,0 +1,48 @@
+//! The errors of typed publishers and consumers.
+
+use meridian_sdk::types::{Lane, Offset};
+use meridian_sdk::{ConsumeError, PublishError, SdkError};
+
+/// An error from a typed publisher or consumer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum TypedError {
+    /// A request to the registry failed. [`SdkError::registry_code`] identifies the registry's own errors.
+    #[error(transparent)]
+    Registry(#[from] SdkError),
+    /// The registered schema cannot be used, for example because it lacks the Protobuf message.
+    #[error("cannot use the schema of subject {subject}: {reason}")]
+    Schema {
+        /// The schema's subject.
+        subject: String,
+        /// What is wrong with the schema.
+        reason: String,
+    },
+    /// A value does not match its schema, and was not published.
+    #[error("the value does not match the schema of subject {subject}: {reason}")]
+    Encode {
+        /// The schema's subject.
+        subject: String,
+        /// The location in the value, and what was expected there.
+        reason: String,
+    },
+    /// The underlying publisher failed.
+    #[error(transparent)]
+    Publish(#[from] PublishError),
+    /// The underlying consumer failed.
+    #[error(transparent)]
+    Consume(#[from] ConsumeError),
+}
+
+/// Why an event's value cannot be decoded. Retrying does not help.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("cannot decode the event at offset {offset} of lane {lane}: {reason}")]
+#[non_exhaustive]
+pub struct DecodeError {
+    /// The event's lane.
+    pub lane: Lane,
+    /// The event's offset in its lane.
+    pub offset: Offset,
+    /// What was expected.
+    pub reason: String,
+}

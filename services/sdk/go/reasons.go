@@ -18,7 +18,7 @@ const (
 	ReasonEventTooLarge = "EVENT_TOO_LARGE"
 	// A batch exceeds the size limit, either as sent or after decompression.
 	ReasonBatchTooLarge = "BATCH_TOO_LARGE"
-	// A batch is truncated, corrupt or inconsistent with its header.
+	// A batch is malformed, or an event in it violates the stream's contract.
 	ReasonBadBatch = "BAD_BATCH"
 	// A cursor is corrupt, belongs to another stream, or uses a newer format.
 	ReasonBadCursor = "BAD_CURSOR"
@@ -119,7 +119,7 @@ var advice = map[string]string{
 	ReasonPartitionsChanged:     "Fetch the stream's metadata again, and repartition the events. The Rust client does this automatically.",
 	ReasonEventTooLarge:         "Store the event's value outside Meridian, and publish a reference to the value instead.",
 	ReasonBatchTooLarge:         "Send fewer events per batch.",
-	ReasonBadBatch:              "Fix the encoder: batches must use Kafka's RecordBatch v2 format.",
+	ReasonBadBatch:              "Correct the event that the error message names. If it names none, fix the encoder: batches must use Kafka's RecordBatch v2 format.",
 	ReasonBadCursor:             "Use an unmodified cursor of this stream, or read from the start or from a time.",
 	ReasonStreamNotFound:        "Create the stream, or correct its name. A new stream can take a moment to appear on all nodes.",
 	ReasonTenantNotFound:        "Create the tenant, or correct its name.",

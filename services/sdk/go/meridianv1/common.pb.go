@@ -912,6 +912,7 @@ type AccessRule struct {
 	//
 	//   - `cluster`: the cluster.
 	//   - `tenant`, `stream`, `group`, `grant`: the resource in the request's field of that name.
+	//   - `subject`: the stream that the schema subject is named after, or else the tenant.
 	//   - `rows`: each listed item. Items without the permission are omitted.
 	//   - `owned`: the cluster, unless the caller owns the organisation.
 	//   - `used`: the cluster, unless the caller owns the organisation or can view the tenant.
@@ -987,7 +988,7 @@ func (x *AccessRule) GetOrganisation() string {
 type AuditRule struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Template for the record's `on` field, with paths in braces: `budget {budget.organisation}/{budget.name}`.
-	// With the scope `tenant` it must start with `{tenant}`, where the caller's home tenant is inserted if the
+	// With the scope `tenant` or `subject` it must start with `{tenant}`, where the caller's home tenant is inserted if the
 	// field is empty.
 	Target string `protobuf:"bytes,1,opt,name=target,proto3" json:"target,omitempty"`
 	// Paths of the fields that are always recorded in `details`.

@@ -8,7 +8,7 @@ use meridian_sdk::v1;
 
 /// Defines an option's values. Each variant has the name of a variant of the API's enum.
 macro_rules! option_values {
-    ($name:ident = $api:ident { $($(#[$attribute:meta])* $variant:ident,)+ }) => {
+    ($name:ident = $api:ident { $($(#[$attribute:meta])* $variant:ident),+ $(,)? }) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
         pub enum $name {
             $($(#[$attribute])* $variant,)+

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use meridian_connect::target::Target;
 use meridian_import::{
-    Import, ImportError, ImportPlan, ImportSelection, KafkaSettings, Pattern, SkipOptions,
+    Import, ImportError, ImportPlan, ImportSelection, KafkaSettings, Pattern, RegistrySettings, SkipOptions,
 };
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::signals::Signals;
@@ -20,7 +20,7 @@ use self::report::ImportReporter;
 /// The systems that can be imported from.
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Copy topics and consumer group offsets from a running Kafka cluster.
+    /// Copy topics, schemas and consumer group offsets from a running Kafka cluster.
     ///
     /// The import keeps copying new events, and reports when consumers and producers can switch over. Running the
     /// command again resumes the import. With --dry-run or --until-caught-up, exits with code 1 if a topic cannot be
@@ -37,6 +37,13 @@ pub struct Args {
     /// Kafka client.properties file with TLS and SASL settings, as used by Kafka's own tools.
     #[arg(long, value_name = "FILE")]
     command_config: Option<PathBuf>,
+    /// Also copy this Confluent-compatible schema registry, with its ids. Credentials come from the --command-config
+    /// file, or from SCHEMA_REGISTRY_USER_INFO (USER:PASSWORD) or SCHEMA_REGISTRY_TOKEN.
+    #[arg(long, value_name = "URL")]
+    schema_registry: Option<String>,
+    /// Skip subjects whose entire name matches this regular expression.
+    #[arg(long, value_name = "REGEX", requires = "schema_registry")]
+    exclude_subjects: Vec<Pattern>,
     /// Topic to import. Comma-separated or repeated. Without --topic or --include, all non-internal topics are
     /// imported.
     #[arg(long, value_name = "TOPIC", value_delimiter = ',', value_parser = parse_topic, alias = "topics")]
@@ -135,6 +142,12 @@ async fn run_import(
 ) -> Outcome {
     let settings = KafkaSettings::read(args.bootstrap_server.as_deref(), args.command_config.as_deref())
         .map_err(to_failure)?;
+    let registry =
+        args.schema_registry.map(|url| RegistrySettings::read(&url, args.command_config.as_deref()));
+    let mut registry = registry.transpose().map_err(to_failure)?;
+    if let Some(registry) = &mut registry {
+        registry.excluded_subjects = args.exclude_subjects;
+    }
     let client = args.target.region_client(args.timeout)?;
     let selection = ImportSelection {
         topics: args.topic,
@@ -150,8 +163,9 @@ async fn run_import(
         skip_deleted_events: args.skip_dropped,
         assume_import_only: args.only_copies,
     };
-    let plan =
-        ImportPlan::new(settings, selection, skip_options, client, args.timeout).await.map_err(to_failure)?;
+    let plan = ImportPlan::new(settings, registry, selection, skip_options, client, args.timeout)
+        .await
+        .map_err(to_failure)?;
     plan.take_warnings().iter().for_each(|warning| eprintln!("meridian: {warning}"));
     if args.dry_run {
         return report::print_plan(&plan, args.json);

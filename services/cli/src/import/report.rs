@@ -275,7 +275,7 @@ pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
             json!({ "topic": topic_plan.topic, "stream": topic_plan.stream, "partitions": topic_plan.partitions, "offsets": topic_plan.offset_count, "state": state, "what": action })
         });
         output::print_json(
-            &json!({ "possible": can_import, "topics": topics.collect::<Vec<_>>(), "groups": plan.groups }),
+            &json!({ "possible": can_import, "topics": topics.collect::<Vec<_>>(), "groups": plan.groups, "schemas": plan.schema_count }),
         )?;
     } else {
         let topic_column_width =
@@ -295,6 +295,12 @@ pub fn print_plan(plan: &ImportPlan, as_json: bool) -> Outcome {
         }
         let group_list_text = if plan.groups.is_empty() { "none".to_owned() } else { plan.groups.join(", ") };
         output::print_line(format_args!("groups: {group_list_text}"))?;
+        if let Some(count) = plan.schema_count {
+            output::print_line(format_args!(
+                "schema versions to copy: {}",
+                human::format_count(count as u64)
+            ))?;
+        }
     }
     let message =
         "some topics cannot be copied, so nothing would be imported; skip those topics with --exclude"

@@ -89,7 +89,8 @@ pub struct Import {
     skipped_topics: BTreeSet<String>,
     group_sync: GroupSync,
     partitions: watch::Sender<PartitionCopiers>,
-    broker_tasks: JoinSet<ImportError>,
+    /// One task for each broker, and one for the schema registry.
+    copy_tasks: JoinSet<ImportError>,
     brokers_with_tasks: BTreeSet<BrokerId>,
     /// When Kafka's last stable offsets were read, and those offsets by partition. The import has caught up once it has
     /// copied all events before them.
@@ -106,7 +107,7 @@ pub struct Import {
 }
 
 impl Import {
-    /// Creates the destination streams, or takes them over from an earlier import run.
+    /// Copies the schemas, and creates the destination streams or takes them over from an earlier import run.
     ///
     /// # Errors
     /// [`ImportError`]. Nothing is changed if any topic has a conflict.
@@ -121,6 +122,11 @@ impl Import {
                 "cannot import the following topics; nothing was changed.{conflicts}"
             )));
         }
+        let mut copy_tasks = JoinSet::new();
+        if let Some(schemas) = planner.context.schemas.clone() {
+            schemas.copy(&[]).await?;
+            copy_tasks.spawn(async move { schemas.follow().await });
+        }
         let mut imported_topics = BTreeMap::new();
         for plan in &topics {
             imported_topics.insert(plan.topic.clone(), open_topic(&planner, plan, None).await?);
@@ -133,7 +139,7 @@ impl Import {
             skipped_topics: BTreeSet::new(),
             group_sync: GroupSync::default(),
             partitions: watch::Sender::default(),
-            broker_tasks: JoinSet::new(),
+            copy_tasks,
             brokers_with_tasks: BTreeSet::new(),
             catch_up_target: None,
             caught_up_as_of: None,
@@ -151,7 +157,7 @@ impl Import {
     pub async fn next_progress(&mut self) -> Result<Result<ImportProgress, String>, ImportError> {
         tokio::select! {
             biased;
-            Some(joined) = self.broker_tasks.join_next() => {
+            Some(joined) = self.copy_tasks.join_next() => {
                 return Err(joined.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())));
             }
             () = tokio::time::sleep_until(self.next_poll_at.into()) => {}
@@ -323,11 +329,7 @@ impl Import {
             all_copiers.iter().filter_map(|copier| copier.state().leader).collect();
         self.partitions.send_replace(all_copiers);
         for broker in leaders.into_iter().filter(|broker| self.brokers_with_tasks.insert(*broker)) {
-            self.broker_tasks.spawn(copy_from_broker(
-                Arc::clone(context),
-                broker,
-                self.partitions.subscribe(),
-            ));
+            self.copy_tasks.spawn(copy_from_broker(Arc::clone(context), broker, self.partitions.subscribe()));
         }
         Ok(())
     }

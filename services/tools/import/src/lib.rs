@@ -1,4 +1,4 @@
-//! Imports topics and consumer group positions from a running Kafka cluster.
+//! Imports topics, schemas and consumer group positions from a running Kafka cluster.
 //!
 //! It copies committed events into streams, positions groups at the same events, and reports when clients can switch.
 //! It never changes Kafka, stores an event twice, skips one unless told to, or moves a group that already reads from
@@ -30,6 +30,7 @@ mod partition;
 mod plan;
 mod properties;
 mod readiness;
+mod schemas;
 mod selection;
 mod settings;
 mod tail;
@@ -41,6 +42,7 @@ pub use journal::JOURNAL_STREAM;
 pub use partition::SkipOptions;
 pub use plan::{DestinationState, ImportPlan, TopicPlan};
 pub use readiness::ImportPhase;
+pub use schemas::RegistrySettings;
 pub use selection::{ImportSelection, Pattern};
 pub use settings::KafkaSettings;
 

@@ -19,6 +19,7 @@ use crate::journal::Journal;
 use crate::journal_entry::{CopiedEventCount, JournalRecord};
 use crate::kafka::{FetchResult, KafkaClient, OffsetSpec, TopicPartition};
 use crate::offset_map::{KafkaOffset, OffsetRun};
+use crate::schemas::SchemaCopier;
 use crate::tail::{self, CopyPosition, ProducerSession};
 
 /// Problems to skip that would otherwise stop the import.
@@ -38,6 +39,7 @@ pub(crate) struct ImportContext {
     pub kafka: KafkaClient,
     pub client: Client,
     pub journal: Journal,
+    pub schemas: Option<Arc<SchemaCopier>>,
     pub timeout: Duration,
     pub skip_options: SkipOptions,
     /// Messages that have not been shown to the user yet.
@@ -247,6 +249,9 @@ impl PartitionCopier {
             self.max_event_bytes,
             self.context.skip_options.skip_oversized_events,
         );
+        if let Some(schemas) = &self.context.schemas {
+            schemas.copy_for_events(&self.topic_partition.topic, &conversion.batches).await?;
+        }
         for offset in &conversion.skipped_offsets {
             self.context.warn(format!(
                 "skipped an event that is too large: offset {} in {}",

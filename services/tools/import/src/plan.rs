@@ -15,6 +15,7 @@ use crate::journal::{JOURNAL_STREAM, Journal};
 use crate::journal_entry::SourceTopic;
 use crate::kafka::{KafkaClient, KafkaGroup, OffsetSpec, Topic, TopicConfig, TopicPartition};
 use crate::partition::{ImportContext, SkipOptions};
+use crate::schemas::{RegistrySettings, SchemaCopier};
 use crate::selection::ImportSelection;
 use crate::settings::KafkaSettings;
 
@@ -37,6 +38,8 @@ pub struct ImportPlan {
     pub topics: Vec<TopicPlan>,
     /// The groups that have positions in these topics.
     pub groups: Vec<String>,
+    /// The number of schema versions to copy, or `None` if no registry is imported.
+    pub schema_count: Option<usize>,
     pub(crate) planner: ImportPlanner,
 }
 
@@ -101,6 +104,7 @@ impl ImportPlan {
     /// [`ImportError`]. A conflict for a topic does not fail this call, but is recorded in the topic's plan.
     pub async fn new(
         settings: KafkaSettings,
+        registry: Option<RegistrySettings>,
         selection: ImportSelection,
         skip_options: SkipOptions,
         client: Client,
@@ -121,10 +125,16 @@ impl ImportPlan {
         }
         let topology = client.admin().topology().await?;
         let journal = Journal::open(&client, timeout).await?;
+        let (mut schemas, mut schema_count) = (None, None);
+        if let Some(registry) = registry {
+            let (copier, missing_count) = Box::pin(SchemaCopier::plan(registry, client.clone())).await?;
+            (schemas, schema_count) = (Some(Arc::new(copier)), Some(missing_count));
+        }
         let context = Arc::new(ImportContext {
             kafka,
             client,
             journal,
+            schemas,
             timeout,
             skip_options,
             warnings: Default::default(),
@@ -138,7 +148,7 @@ impl ImportPlan {
         let started_at = Instant::now();
         loop {
             match planner.plan_all_topics(&kafka_topics).await {
-                Ok((topics, groups)) => return Ok(Self { topics, groups, planner }),
+                Ok((topics, groups)) => return Ok(Self { topics, groups, schema_count, planner }),
                 Err(ImportError::Unreachable(_)) if started_at.elapsed() < LEADER_WAIT_TIMEOUT => {
                     tokio::time::sleep(LEADER_WAIT_TIMEOUT / 10).await;
                     kafka_topics = planner.context.kafka.list_topics().await?;
@@ -156,7 +166,9 @@ impl ImportPlan {
 
 impl ImportPlanner {
     pub fn take_warnings(&self) -> Vec<String> {
-        std::mem::take(&mut self.context.warnings.lock())
+        let mut warnings: Vec<String> = std::mem::take(&mut self.context.warnings.lock());
+        warnings.extend(self.context.schemas.iter().flat_map(|schemas| schemas.take_warnings()));
+        warnings
     }
 
     pub fn is_selected(&self, topic: &Topic) -> bool {

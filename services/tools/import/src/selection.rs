@@ -96,7 +96,7 @@ impl ImportSelection {
     }
 }
 
-fn matches_any(patterns: &[Pattern], name: &str) -> bool {
+pub(crate) fn matches_any(patterns: &[Pattern], name: &str) -> bool {
     patterns.iter().any(|pattern| pattern.0.is_match(name))
 }
 

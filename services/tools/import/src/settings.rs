@@ -63,13 +63,8 @@ impl KafkaSettings {
         let Some(file) = file else {
             return Self::parse_settings(servers, &Properties::new()).map_err(ImportError::Input);
         };
-        let to_file_error = |reason: String| ImportError::Input(format!("{}: {reason}", file.display()));
-        let bytes =
-            std::fs::read(file).map_err(|error| to_file_error(format!("cannot read the file: {error}")))?;
-        // If the file is not valid Unicode, read it as Latin-1, as Java does.
-        let properties_text = meridian_files::decode_text(&bytes)
-            .unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect());
-        Self::parse_settings(servers, &properties::parse(&properties_text)).map_err(to_file_error)
+        Self::parse_settings(servers, &read_properties(file)?)
+            .map_err(|reason| ImportError::Input(format!("{}: {reason}", file.display())))
     }
 
     fn parse_settings(bootstrap_servers: Option<&str>, properties: &Properties) -> Result<Self, String> {
@@ -109,8 +104,17 @@ impl KafkaSettings {
     }
 }
 
+pub(crate) fn read_properties(file: &Path) -> Result<Properties, ImportError> {
+    let bytes = std::fs::read(file)
+        .map_err(|error| ImportError::Input(format!("{}: cannot read the file: {error}", file.display())))?;
+    // If the file is not valid Unicode, read it as Latin-1, as Java does.
+    let text = meridian_files::decode_text(&bytes)
+        .unwrap_or_else(|_| bytes.iter().copied().map(char::from).collect());
+    Ok(properties::parse(&text))
+}
+
 /// Returns the value of the first property in `keys` that is set and not empty.
-fn first_value<'a>(properties: &'a Properties, keys: &[&str]) -> Option<&'a str> {
+pub(crate) fn first_value<'a>(properties: &'a Properties, keys: &[&str]) -> Option<&'a str> {
     keys.iter().filter_map(|key| properties.get(*key)).map(String::as_str).find(|value| !value.is_empty())
 }
 
@@ -136,7 +140,7 @@ fn read_credentials(properties: &Properties) -> Result<SaslCredentials, String> 
     Ok(SaslCredentials { mechanism, user: user.to_owned(), password: password.to_owned() })
 }
 
-fn read_tls(properties: &Properties) -> Result<ClientTls, String> {
+pub(crate) fn read_tls(properties: &Properties) -> Result<ClientTls, String> {
     for (inline_setting, file) in [
         ("ssl.truststore.certificates", "ssl.truststore.location"),
         ("ssl.ca.pem", "ssl.ca.location"),

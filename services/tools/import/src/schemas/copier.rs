@@ -1,0 +1,245 @@
+//! Copies the source registry into the client's tenant: at the start, periodically, and before events with a new id.
+
+use std::collections::HashSet;
+use std::time::{Duration, Instant};
+
+use meridian_batch::{Limits, decode};
+use meridian_schema::framing::{KEY_SCHEMA_ID_HEADER, Payload, SchemaId, VALUE_SCHEMA_ID_HEADER};
+use meridian_schema_store::{Transfer, import_batches, version_key};
+use meridian_sdk::{Client, SdkError, v1};
+use parking_lot::Mutex;
+use serde::Deserialize;
+
+use super::client::{RegistryClient, RegistrySettings};
+use super::id_tracker::IdTracker;
+use super::snapshot::{Snapshot, describe_level};
+use crate::ImportError;
+use crate::convert::ConvertedBatch;
+
+/// The pause between periodic copies, which find the schemas that no event uses yet.
+const COPY_INTERVAL: Duration = Duration::from_secs(30);
+/// Minimum time between attempts to read a registry that is unreachable.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) struct SchemaCopier {
+    registry: RegistryClient,
+    client: Client,
+    /// Locked while the registry is copied, so that partitions that wait for the same schema share one copy.
+    state: tokio::sync::Mutex<CopyState>,
+    ids: Mutex<IdTracker>,
+    warnings: Mutex<Vec<String>>,
+}
+
+#[derive(Default)]
+struct CopyState {
+    snapshot: Snapshot,
+    /// Whether Meridian has everything in `snapshot`.
+    is_copied: bool,
+    /// When the last successful copy started.
+    copied_as_of: Option<Instant>,
+    /// When and why the registry was last unreachable.
+    last_failure: Option<(Instant, String)>,
+}
+
+/// An item of `/schemas/ids/ID/versions`.
+#[derive(Deserialize)]
+struct SubjectVersion {
+    subject: String,
+    version: u32,
+}
+
+impl SchemaCopier {
+    /// Reads the registry and checks it for conflicting ids, without changing anything. Also returns the number of
+    /// versions to copy.
+    pub async fn plan(settings: RegistrySettings, client: Client) -> Result<(Self, usize), ImportError> {
+        let registry = RegistryClient::new(settings);
+        let snapshot = Snapshot::default().refreshed(&registry).await?;
+        let source: Vec<v1::SchemaVersion> = snapshot.versions.values().cloned().collect();
+        let state = tokio::sync::Mutex::new(CopyState { snapshot, ..CopyState::default() });
+        let copier = Self { registry, client, state, ids: Mutex::default(), warnings: Mutex::default() };
+        let missing_count = copier.find_missing(&source).await?.len();
+        Ok((copier, missing_count))
+    }
+
+    pub fn take_warnings(&self) -> Vec<String> {
+        std::mem::take(&mut self.warnings.lock())
+    }
+
+    /// Copies the registry periodically until a non-retryable error occurs, and returns that error.
+    pub async fn follow(&self) -> ImportError {
+        loop {
+            tokio::time::sleep(COPY_INTERVAL).await;
+            match self.copy(&[]).await {
+                Ok(()) => {}
+                Err(ImportError::Unreachable(reason)) => {
+                    self.warnings.lock().push(format!("{reason}; retrying"))
+                }
+                Err(error) => return error,
+            }
+        }
+    }
+
+    /// Returns once Meridian has the schemas that the events in `batches` use.
+    pub async fn copy_for_events(&self, topic: &str, batches: &[ConvertedBatch]) -> Result<(), ImportError> {
+        for (index, ids) in schema_ids(batches).into_iter().enumerate() {
+            let part = (topic.to_owned(), index);
+            let unchecked = self.ids.lock().select_unchecked(&part, ids);
+            if !unchecked.is_empty() {
+                Box::pin(self.copy(&unchecked)).await?;
+                self.ids.lock().mark_checked(part, unchecked);
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies everything that the source registry has now. `new_ids` are ids that events use.
+    pub async fn copy(&self, new_ids: &[SchemaId]) -> Result<(), ImportError> {
+        let requested_at = Instant::now();
+        let mut state = self.state.lock().await;
+        match &state.last_failure {
+            Some((failed_at, reason)) if *failed_at > requested_at => {
+                return Err(ImportError::Unreachable(reason.clone()));
+            }
+            Some((failed_at, _)) => tokio::time::sleep_until((*failed_at + RETRY_INTERVAL).into()).await,
+            None => {}
+        }
+        let result = Box::pin(self.refresh_and_copy(&mut state, requested_at, new_ids)).await;
+        if let Err(ImportError::Unreachable(reason)) = &result {
+            state.last_failure = Some((Instant::now(), reason.clone()));
+        }
+        result
+    }
+
+    async fn refresh_and_copy(
+        &self,
+        state: &mut CopyState,
+        requested_at: Instant,
+        new_ids: &[SchemaId],
+    ) -> Result<(), ImportError> {
+        // A permanent deletion frees a version number, so a new id can belong to a version that was already downloaded.
+        for id in new_ids {
+            let SchemaId::Number(id @ 1..=0x7fff_ffff) = *id else { continue };
+            let users: Option<Vec<SubjectVersion>> =
+                self.registry.get(&format!("/schemas/ids/{id}/versions?deleted=true")).await?;
+            for SubjectVersion { subject, version } in users.unwrap_or_default() {
+                let key = (subject, version);
+                if state.snapshot.versions.get(&key).is_some_and(|known| known.id != id) {
+                    state.snapshot.versions.remove(&key);
+                    state.copied_as_of = None;
+                }
+            }
+        }
+        if state.copied_as_of > Some(requested_at) {
+            return Ok(());
+        }
+        let started_at = Instant::now();
+        let snapshot = state.snapshot.refreshed(&self.registry).await?;
+        state.is_copied &= snapshot == state.snapshot;
+        state.snapshot = snapshot;
+        if !state.is_copied {
+            self.copy_versions(&state.snapshot).await?;
+            self.copy_settings(&state.snapshot).await?;
+        }
+        (state.is_copied, state.copied_as_of) = (true, Some(started_at));
+        Ok(())
+    }
+
+    /// Returns the versions that Meridian lacks. Fails if it uses one of the source's ids for a different schema.
+    async fn find_missing(
+        &self,
+        source: &[v1::SchemaVersion],
+    ) -> Result<Vec<v1::SchemaVersion>, ImportError> {
+        let request = v1::ListSchemaVersionsRequest {
+            subject_prefix: ":*:".to_owned(),
+            include_deleted: true,
+            ..Default::default()
+        };
+        let existing = self.client.admin().list_schema_versions(request).await?;
+        let Transfer { additions, mismatches } = Transfer::plan(source, &existing);
+        self.import(&mismatches, "Import into a tenant that has no schemas, with --tenant").await?;
+        Ok(additions)
+    }
+
+    async fn copy_versions(&self, snapshot: &Snapshot) -> Result<(), ImportError> {
+        let source: Vec<v1::SchemaVersion> = snapshot.versions.values().cloned().collect();
+        let missing = self.find_missing(&source).await?;
+        self.import(&missing, "To skip a subject, add --exclude-subjects").await?;
+        self.ids.lock().set_copied(&source);
+        let mut warnings = self.warnings.lock();
+        if !missing.is_empty() {
+            let plural = if missing.len() == 1 { "" } else { "s" };
+            warnings.push(format!("copied {} schema version{plural}", missing.len()));
+        }
+        for version in missing.iter().filter(|version| !snapshot.versions.contains_key(&version_key(version)))
+        {
+            warnings.push(format!(
+                "copied schema {} to subject {:?}, because its own subject already has another version {} in Meridian",
+                version.id, version.subject, version.version
+            ));
+        }
+        Ok(())
+    }
+
+    async fn import(&self, versions: &[v1::SchemaVersion], remedy: &str) -> Result<(), ImportError> {
+        let admin = self.client.admin();
+        for versions in import_batches(versions) {
+            let result =
+                admin.import_schemas(v1::ImportSchemasRequest { versions, ..Default::default() }).await;
+            result.map_err(|error| match &error {
+                SdkError::Refused(refusal) if error.registry_code().is_some() => ImportError::Input(format!(
+                    "cannot copy the schema registry: {}. {remedy}",
+                    refusal.message
+                )),
+                _ => error.into(),
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Copies the settings that are not set in Meridian.
+    async fn copy_settings(&self, snapshot: &Snapshot) -> Result<(), ImportError> {
+        let admin = self.client.admin();
+        let existing = admin.list_schema_settings(v1::ListSchemaSettingsRequest::default()).await?.settings;
+        for (level, config) in &snapshot.configs {
+            let (own, source) = (existing.get(level).copied().unwrap_or_default(), config.settings);
+            let if_unset = |own: i32, source: i32| if own == 0 { source } else { 0 };
+            let settings = v1::SchemaSettings {
+                compatibility: if_unset(own.compatibility, source.compatibility),
+                compatibility_policy: if_unset(own.compatibility_policy, source.compatibility_policy),
+                normalize: source.normalize.filter(|_| own.normalize.is_none()),
+                ..Default::default()
+            };
+            if settings != v1::SchemaSettings::default() {
+                let request = v1::UpdateSchemaSettingsRequest {
+                    subject: level.clone(),
+                    settings: Some(settings),
+                    ..Default::default()
+                };
+                admin.update_schema_settings(request).await?;
+            }
+            for name in &config.unsupported {
+                self.warnings
+                    .lock()
+                    .push(format!("skipped the unsupported setting {name} of {}", describe_level(level)));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the schema ids of the events' keys, and those of their values.
+fn schema_ids(batches: &[ConvertedBatch]) -> [HashSet<SchemaId>; 2] {
+    let mut ids = [HashSet::new(), HashSet::new()];
+    for records in batches
+        .iter()
+        .filter_map(|converted| decode(converted.batch.clone(), &Limits::FOR_STORED_BATCHES).ok())
+    {
+        for event in records.borrowed([KEY_SCHEMA_ID_HEADER, VALUE_SCHEMA_ID_HEADER]) {
+            for (index, data) in [event.key, event.value].into_iter().enumerate() {
+                let payload = Payload::parse(data.unwrap_or_default(), event.headers[index]);
+                ids[index].extend(payload.ok().and_then(|payload| payload.id));
+            }
+        }
+    }
+    ids
+}

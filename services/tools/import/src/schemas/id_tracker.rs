@@ -1,0 +1,118 @@
+//! Decides from the schema ids in events whether the source registry must be read before the events are stored.
+
+use std::collections::{HashMap, HashSet};
+
+use meridian_schema::framing::SchemaId;
+use meridian_schema_store::split_context;
+use meridian_sdk::v1;
+use uuid::Uuid;
+
+/// Binary data can look like a schema id. Once a topic's keys or values have had this many ids that the registry does not
+/// have, they are no longer checked.
+const MAX_UNREGISTERED_IDS: usize = 10;
+
+/// A topic, and 0 for its keys or 1 for its values.
+pub(super) type TopicPart = (String, usize);
+
+#[derive(Default)]
+pub(super) struct IdTracker {
+    /// The number of contexts that have each copied id.
+    context_counts: HashMap<SchemaId, usize>,
+    context_count: usize,
+    parts: HashMap<TopicPart, CheckedIds>,
+}
+
+#[derive(Default)]
+struct CheckedIds {
+    ids: HashSet<SchemaId>,
+    unregistered_count: usize,
+}
+
+impl IdTracker {
+    pub fn set_copied(&mut self, versions: &[v1::SchemaVersion]) {
+        let mut contexts = HashSet::new();
+        let mut ids = HashSet::new();
+        for version in versions {
+            let context = split_context(&version.subject).0;
+            contexts.insert(context);
+            ids.insert((context, SchemaId::Number(version.id)));
+            ids.extend(
+                Uuid::try_parse(&version.guid).map(|guid| (context, SchemaId::Guid(guid.into_bytes()))),
+            );
+        }
+        self.context_count = contexts.len();
+        self.context_counts.clear();
+        for (_, id) in ids {
+            *self.context_counts.entry(id).or_default() += 1;
+        }
+    }
+
+    /// Returns some of the `ids` that may belong to a schema that is not copied yet, or none if there are no such ids. An
+    /// event does not name its context, so a number that only some contexts have may be new in another.
+    pub fn select_unchecked(&self, part: &TopicPart, ids: HashSet<SchemaId>) -> Vec<SchemaId> {
+        let checked = self.parts.get(part);
+        if checked.is_some_and(|checked| checked.unregistered_count >= MAX_UNREGISTERED_IDS) {
+            return Vec::new();
+        }
+        let is_copied = |id: &SchemaId| {
+            self.context_counts
+                .get(id)
+                .is_some_and(|count| *count == self.context_count || matches!(id, SchemaId::Guid(_)))
+        };
+        let is_checked = |id: &SchemaId| checked.is_some_and(|checked| checked.ids.contains(id));
+        ids.into_iter().filter(|id| !is_copied(id) && !is_checked(id)).take(MAX_UNREGISTERED_IDS).collect()
+    }
+
+    /// Records that the registry was copied after events with `ids` had been fetched.
+    pub fn mark_checked(&mut self, part: TopicPart, ids: Vec<SchemaId>) {
+        let checked = self.parts.entry(part).or_default();
+        for id in ids {
+            if checked.ids.insert(id) && !self.context_counts.contains_key(&id) {
+                checked.unregistered_count += 1;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tracker(versions: &[(&str, u32)]) -> IdTracker {
+        let to_version = |(subject, id): &(&str, u32)| v1::SchemaVersion {
+            subject: (*subject).into(),
+            id: *id,
+            ..Default::default()
+        };
+        let mut tracker = IdTracker::default();
+        tracker.set_copied(&versions.iter().map(to_version).collect::<Vec<_>>());
+        tracker
+    }
+
+    /// Returns whether events with these ids cause the registry to be read.
+    fn reads_registry(tracker: &mut IdTracker, topic: &str, ids: impl IntoIterator<Item = u32>) -> bool {
+        let part = (topic.to_owned(), 1);
+        let unchecked = tracker.select_unchecked(&part, ids.into_iter().map(SchemaId::Number).collect());
+        tracker.mark_checked(part, unchecked.clone());
+        !unchecked.is_empty()
+    }
+
+    #[test]
+    fn checks_an_id_once_for_each_topic_unless_all_contexts_have_it() {
+        let tracker = &mut tracker(&[("a", 1), ("b", 1), ("a", 2), (":.eu:a", 1)]);
+        assert!(!reads_registry(tracker, "orders", [1]));
+        for id in [2, 3] {
+            assert!(reads_registry(tracker, "orders", [1, id]));
+            assert!(!reads_registry(tracker, "orders", [1, id]));
+            assert!(reads_registry(tracker, "payments", [id]));
+        }
+    }
+
+    #[test]
+    fn stops_checking_binary_data() {
+        let tracker = &mut tracker(&[("a", 1)]);
+        assert!(reads_registry(tracker, "images", 1000..2000));
+        assert!(!reads_registry(tracker, "images", 2000..3000));
+        assert!(reads_registry(tracker, "orders", [2]));
+    }
+}

@@ -1,0 +1,275 @@
+//! Reads the versions and settings of the source registry, with the endpoints that all compatible registries have.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use meridian_schema_store::{DEFAULT_CONTEXT, VersionKey, referenced_versions, split_context, version_key};
+use meridian_sdk::v1;
+use serde::Deserialize;
+use serde_json::{Map, Value};
+
+use super::client::{RegistryClient, encode_segment};
+use crate::ImportError;
+use crate::selection::matches_any;
+
+/// The number of subjects that are read concurrently. It is low, because hosted registries limit the request rate.
+const MAX_CONCURRENT_SUBJECTS: usize = 4;
+/// A list of at least this many subjects may have been truncated by the registry.
+const MIN_PAGE_SUBJECTS: usize = 1000;
+/// Settings that change how a registry behaves, and that Meridian does not have.
+const UNSUPPORTED_SETTINGS: [&str; 4] =
+    ["alias", "compatibilityGroup", "defaultMetadata", "overrideMetadata"];
+
+/// The contents of the source registry.
+#[derive(Default, PartialEq)]
+pub(super) struct Snapshot {
+    pub versions: BTreeMap<VersionKey, v1::SchemaVersion>,
+    /// By subject, by context, or for the whole registry under the empty string.
+    pub configs: BTreeMap<String, Config>,
+}
+
+/// The settings at one level.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Config {
+    pub settings: v1::SchemaSettings,
+    /// The names of the settings that are set but cannot be copied.
+    pub unsupported: Vec<&'static str>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct VersionResponse {
+    id: u32,
+    guid: Option<String>,
+    schema: String,
+    schema_type: Option<String>,
+    references: Option<Vec<Reference>>,
+    metadata: Option<Map<String, Value>>,
+    #[serde(default)]
+    rule_set: Value,
+    ts: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct Reference {
+    name: String,
+    subject: String,
+    /// -1 selects the latest version.
+    version: i32,
+}
+
+impl Snapshot {
+    /// Lists the registry, and downloads the versions and settings that this snapshot does not have.
+    pub async fn refreshed(&self, registry: &RegistryClient) -> Result<Self, ImportError> {
+        let next = self.scan(registry).await?;
+        // A scan is not atomic, so it can find a new version but miss the version that it references.
+        let is_complete =
+            next.versions.values().flat_map(referenced_versions).all(|key| next.versions.contains_key(&key));
+        if is_complete { Ok(next) } else { next.scan(registry).await }
+    }
+
+    async fn scan(&self, registry: &RegistryClient) -> Result<Self, ImportError> {
+        let subjects = list_subjects(registry).await?;
+        let reads: Vec<_> = subjects.iter().map(|subject| self.read_versions(registry, subject)).collect();
+        let versions: Vec<Vec<v1::SchemaVersion>> =
+            stream::iter(reads).buffered(MAX_CONCURRENT_SUBJECTS).try_collect().await?;
+
+        let mut levels = BTreeSet::from([String::new()]);
+        for subject in subjects {
+            let context = split_context(&subject).0;
+            levels.extend((context != DEFAULT_CONTEXT).then(|| format!(":{context}:")));
+            levels.insert(subject);
+        }
+        let reads: Vec<_> = levels.iter().map(|level| self.read_config(registry, level)).collect();
+        let configs: Vec<Config> =
+            stream::iter(reads).buffered(MAX_CONCURRENT_SUBJECTS).try_collect().await?;
+        Ok(Self {
+            versions: versions
+                .into_iter()
+                .flatten()
+                .map(|version| (version_key(&version), version))
+                .collect(),
+            configs: levels.into_iter().zip(configs).collect(),
+        })
+    }
+
+    async fn read_versions(
+        &self,
+        registry: &RegistryClient,
+        subject: &str,
+    ) -> Result<Vec<v1::SchemaVersion>, ImportError> {
+        let path = format!("/subjects/{}/versions", encode_segment(subject));
+        let numbers: Vec<u32> = registry.get(&format!("{path}?deleted=true")).await?.unwrap_or_default();
+        let mut live_numbers: Option<Vec<u32>> = None;
+        let mut versions = Vec::new();
+        for number in numbers {
+            if let Some(known) = self.versions.get(&(subject.to_owned(), number)) {
+                versions.push(known.clone());
+                continue;
+            }
+            if live_numbers.is_none() {
+                live_numbers = Some(registry.get(&path).await?.unwrap_or_default());
+            }
+            let deleted = !live_numbers.as_ref().is_some_and(|live| live.contains(&number));
+            if let Some(response) = registry.get(&format!("{path}/{number}?deleted=true")).await? {
+                versions.push(v1::SchemaVersion { deleted, ..to_version(subject, number, response)? });
+            }
+        }
+        Ok(versions)
+    }
+
+    async fn read_config(&self, registry: &RegistryClient, level: &str) -> Result<Config, ImportError> {
+        if let Some(known) = self.configs.get(level) {
+            return Ok(known.clone());
+        }
+        let path = if level.is_empty() {
+            "/config".to_owned()
+        } else {
+            format!("/config/{}", encode_segment(level))
+        };
+        let response: Option<Value> = registry.get(&path).await?;
+        to_config(level, &response.unwrap_or_default())
+    }
+}
+
+/// Lists the subjects of all contexts, including soft-deleted subjects, except those that the user excluded.
+async fn list_subjects(registry: &RegistryClient) -> Result<BTreeSet<String>, ImportError> {
+    let mut subjects = BTreeSet::new();
+    loop {
+        let offset = subjects.len();
+        let path = format!("/subjects?deleted=true&offset={offset}");
+        let page: Vec<String> = registry.get(&path).await?.ok_or_else(|| {
+            ImportError::Input(
+                "the --schema-registry URL has no /subjects: specify the registry's base URL".to_owned(),
+            )
+        })?;
+        let is_last_page = page.len() < MIN_PAGE_SUBJECTS;
+        subjects.extend(page);
+        if is_last_page || subjects.len() == offset {
+            subjects.retain(|subject| !matches_any(&registry.settings.excluded_subjects, subject));
+            return Ok(subjects);
+        }
+    }
+}
+
+fn to_version(
+    subject: &str,
+    number: u32,
+    response: VersionResponse,
+) -> Result<v1::SchemaVersion, ImportError> {
+    let refuse = |fault: &str| {
+        ImportError::Input(format!(
+            "cannot copy version {number} of subject {subject:?}: {fault}. Skip the subject with --exclude-subjects"
+        ))
+    };
+    if !is_empty(&response.rule_set) {
+        return Err(refuse("it has a rule set (ruleSet), and rule sets are not supported"));
+    }
+    let format = match response.schema_type.as_deref() {
+        None | Some("" | "AVRO") => v1::SchemaFormat::Avro,
+        Some("PROTOBUF") => v1::SchemaFormat::Protobuf,
+        Some("JSON") => v1::SchemaFormat::Json,
+        Some(other) => return Err(refuse(&format!("the schema type {other:?} is not supported"))),
+    };
+    let references = response.references.into_iter().flatten().map(|Reference { name, subject, version }| {
+        v1::SchemaReference { name, subject, version: version.max(0).unsigned_abs() }
+    });
+    // The REST API also drops the empty parts, so a client that registers this schema again gets the same id.
+    let mut metadata = response.metadata.unwrap_or_default();
+    metadata.retain(|_, value| !is_empty(value));
+    let metadata_json = if metadata.is_empty() { String::new() } else { Value::Object(metadata).to_string() };
+    let schema = v1::SchemaDefinition {
+        format: format.into(),
+        text: response.schema,
+        references: references.collect(),
+        metadata_json,
+    };
+    Ok(v1::SchemaVersion {
+        subject: subject.to_owned(),
+        version: number,
+        id: response.id,
+        guid: response.guid.unwrap_or_default(),
+        schema: Some(schema),
+        deleted: false,
+        registered_at_ms: response.ts.unwrap_or_default(),
+    })
+}
+
+fn to_config(level: &str, response: &Value) -> Result<Config, ImportError> {
+    let refuse = |fault: String| {
+        ImportError::Input(format!(
+            "cannot copy the settings of {}: {fault}. Change them in the source registry",
+            describe_level(level)
+        ))
+    };
+    if let Some(name) =
+        ["defaultRuleSet", "overrideRuleSet"].into_iter().find(|name| !is_empty(&response[*name]))
+    {
+        return Err(refuse(format!("they have a rule set ({name}), and rule sets are not supported")));
+    }
+    let mut settings =
+        v1::SchemaSettings { normalize: response["normalize"].as_bool(), ..Default::default() };
+    if let Some(name) = response["compatibilityLevel"].as_str() {
+        let mode = v1::SchemaCompatibility::from_str_name(&format!("SCHEMA_COMPATIBILITY_{name}"));
+        settings
+            .set_compatibility(mode.ok_or_else(|| refuse(format!("unknown compatibility level {name:?}")))?);
+    }
+    if let Some(name) = response["compatibilityPolicy"].as_str() {
+        let policy =
+            v1::SchemaCompatibilityPolicy::from_str_name(&format!("SCHEMA_COMPATIBILITY_POLICY_{name}"));
+        settings.set_compatibility_policy(
+            policy.ok_or_else(|| refuse(format!("unknown compatibility policy {name:?}")))?,
+        );
+    }
+    let unsupported = UNSUPPORTED_SETTINGS.into_iter().filter(|name| !is_empty(&response[*name])).collect();
+    Ok(Config { settings, unsupported })
+}
+
+pub(super) fn describe_level(level: &str) -> String {
+    match split_context(level) {
+        (DEFAULT_CONTEXT, "") => "the registry".to_owned(),
+        (context, "") => format!("context {context:?}"),
+        _ => format!("subject {level:?}"),
+    }
+}
+
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.values().all(is_empty),
+        value => value.is_null(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn converts_versions_and_drops_empty_metadata() {
+        let response = json!({
+            "id": 7, "schema": "{}", "schemaType": "JSON", "references": null, "ruleSet": {"domainRules": []},
+            "metadata": {"tags": {}, "properties": {"owner": "shop"}},
+        });
+        let version = to_version("s", 2, serde_json::from_value(response).unwrap()).unwrap();
+        let schema = version.schema.unwrap();
+        assert_eq!((version.id, version.version, schema.format()), (7, 2, v1::SchemaFormat::Json));
+        assert_eq!(schema.metadata_json, r#"{"properties":{"owner":"shop"}}"#);
+    }
+
+    #[test]
+    fn converts_settings_and_refuses_rule_sets() {
+        let response =
+            json!({"compatibilityLevel": "FULL_TRANSITIVE", "compatibilityPolicy": "LENIENT", "alias": "t"});
+        let Config { settings, unsupported } = to_config("s", &response).unwrap();
+        assert_eq!(settings.compatibility(), v1::SchemaCompatibility::FullTransitive);
+        assert_eq!(settings.compatibility_policy(), v1::SchemaCompatibilityPolicy::Lenient);
+        assert_eq!(unsupported, ["alias"]);
+
+        let response = json!({"defaultRuleSet": {"domainRules": [{"name": "encrypt"}]}});
+        let reason = to_config(":.eu:", &response).err().unwrap().to_string();
+        assert!(reason.contains("context \".eu\"") && reason.contains("defaultRuleSet"), "{reason}");
+    }
+}

@@ -28,26 +28,6 @@ pub(super) fn encode_json(types: &Types, root: TypeId, json: &str) -> Result<Vec
     Ok(encoder.body)
 }
 
-/// Checks the field defaults of the types from `first` on, whose source has `source_bytes`.
-pub(super) fn check_defaults(types: &Types, first: TypeId, source_bytes: usize) -> Result<(), String> {
-    let mut encoder = Encoder::new(types, source_bytes);
-    for owner in types.starting_at(first) {
-        let Kind::Record(record) = &owner.kind else { continue };
-        for field in &record.fields {
-            let Some(default) = &field.default else { continue };
-            encoder.body.clear();
-            let position = Position { depth: 0, is_default: true };
-            encoder.value(&types[field.type_id], default, position).map_err(
-                |Violation { path, reason }| {
-                    let location = if path == "$" { String::new() } else { format!(" at {path}") };
-                    format!("invalid default of field {}.{}{location}: {reason}", owner.name(), field.name)
-                },
-            )?;
-        }
-    }
-    Ok(())
-}
-
 #[derive(Clone, Copy)]
 struct Position {
     /// Number of enclosing records, arrays and maps.
@@ -56,15 +36,21 @@ struct Position {
     is_default: bool,
 }
 
-struct Encoder<'a> {
+pub(super) struct Encoder<'a> {
     types: &'a Types,
     body: Vec<u8>,
     remaining_steps: usize,
 }
 
 impl<'a> Encoder<'a> {
-    fn new(types: &'a Types, input_bytes: usize) -> Self {
+    pub fn new(types: &'a Types, input_bytes: usize) -> Self {
         Self { types, body: Vec::new(), remaining_steps: BASE_STEPS + STEPS_PER_INPUT_BYTE * input_bytes }
+    }
+
+    /// Checks that `default` is a valid default for the type `expected`. All calls share the limit of steps.
+    pub fn check_default(&mut self, expected: &Type, default: &Value) -> Result<(), Violation> {
+        self.body.clear();
+        self.value(expected, default, Position { depth: 0, is_default: true })
     }
 
     fn spend(&mut self, steps: usize) -> Result<(), Violation> {

@@ -36,7 +36,6 @@ impl AvroSchema {
         }
         let first_own_type = types.next_id();
         let root = parse::parse_document(&mut types, text).map_err(SchemaError)?;
-        encode::check_defaults(&types, first_own_type, text.len()).map_err(SchemaError)?;
         let text = render::render(&types, root, first_own_type, Style::Stored);
         Ok(Self { types, root, first_own_type, text })
     }

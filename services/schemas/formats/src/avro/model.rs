@@ -27,10 +27,6 @@ impl Types {
         TypeId(self.all.len() - 1)
     }
 
-    pub fn starting_at(&self, first: TypeId) -> &[Type] {
-        &self.all[first.0..]
-    }
-
     /// Returns the position of the branch of `union` whose [`Type::name`] is `name`.
     pub fn find_branch(&self, union: &Union, name: &str) -> Option<usize> {
         union.index.find(name, |position| self[union.branches[position]].name())
@@ -258,6 +254,7 @@ pub(super) struct Field {
     pub name: String,
     pub type_id: TypeId,
     pub doc: Option<String>,
+    /// May be invalid for the type. Other registries accept such schemas, so a default is checked only when it is used.
     pub default: Option<Value>,
     /// `None` means ascending.
     pub order: Option<String>,

@@ -6,9 +6,9 @@
 use std::collections::HashSet;
 use std::mem::discriminant;
 
-use super::encode::list;
-use super::model::{Enum, Kind, LogicalType, Record, Type, TypeId, Types, Union, qualify};
-use crate::error::Incompatibility;
+use super::encode::{Encoder, list};
+use super::model::{Enum, Field, Kind, LogicalType, Record, Type, TypeId, Types, Union, qualify};
+use crate::error::{Incompatibility, Violation};
 use crate::source::MAX_DEPTH;
 
 /// Maximum number of types, fields, symbols and aliases to visit. The number of pairs can be quadratic.
@@ -23,6 +23,7 @@ pub(super) fn incompatibilities(
     let mut resolver = Resolver {
         reader_types,
         writer_types,
+        default_encoder: Encoder::new(reader_types, 0),
         pairs: vec![Pair { reader, writer, parent: None, segment: Segment::Root(root_name) }],
         seen: HashSet::from([(reader, writer)]),
         current: 0,
@@ -64,6 +65,7 @@ enum Segment<'a> {
 struct Resolver<'a> {
     reader_types: &'a Types,
     writer_types: &'a Types,
+    default_encoder: Encoder<'a>,
     pairs: Vec<Pair<'a>>,
     seen: HashSet<(TypeId, TypeId)>,
     /// The index of the pair that is being compared.
@@ -174,14 +176,26 @@ impl<'a> Resolver<'a> {
             self.steps += 1 + field.aliases.len();
             match std::iter::once(&field.name).chain(&field.aliases).find_map(|name| writer.find(name)) {
                 Some(written) => self.enqueue(field.type_id, written.type_id, Segment::Field(&field.name)),
-                None if field.default.is_some() => {}
-                None => {
-                    let reason = "the writer does not have this field, and the reader has no default for it; give \
-                                  the field a default";
-                    self.report(Some(&field.name), "READER_FIELD_MISSING_DEFAULT_VALUE", reason.to_owned());
-                }
+                None => self.require_default(field),
             }
         }
+    }
+
+    /// Checks a field that only the reader has.
+    fn require_default(&mut self, field: &Field) {
+        let field_type = &self.reader_types[field.type_id];
+        let result =
+            field.default.as_ref().map(|default| self.default_encoder.check_default(field_type, default));
+        let fault = match result {
+            Some(Ok(())) => return,
+            Some(Err(Violation { path, reason })) => {
+                let location = if path == "$" { String::new() } else { format!(" at {path}") };
+                format!("the reader's default is invalid{location}: {reason}")
+            }
+            None => "the reader has no default for it; give the field a default".to_owned(),
+        };
+        let reason = format!("the writer does not have this field, and {fault}");
+        self.report(Some(&field.name), "READER_FIELD_MISSING_DEFAULT_VALUE", reason);
     }
 
     fn compare_enums(&mut self, reader: &Enum, writer: &Enum) {

@@ -27,6 +27,10 @@ fn decimal(precision: u32, scale: u32) -> Value {
     json!({"type": "bytes", "logicalType": "decimal", "precision": precision, "scale": scale})
 }
 
+fn enumeration(symbols: Value) -> Value {
+    json!({"type": "enum", "name": "E", "symbols": symbols})
+}
+
 fn array(items: Value) -> Value {
     json!({"type": "array", "items": items})
 }
@@ -155,8 +159,6 @@ fn identity_changes_with_meaning_and_documentation() {
 
 #[test]
 fn rejects_invalid_schemas() {
-    let fixed = json!({"type": "fixed", "name": "F", "size": 2});
-    let enumeration = |symbols: Value| json!({"type": "enum", "name": "E", "symbols": symbols});
     for (invalid, message) in [
         (json!(5), "expected a type"),
         (json!({"name": "R"}), "\"type\" is missing"),
@@ -186,14 +188,6 @@ fn rejects_invalid_schemas() {
         (enumeration(json!(["A", "A"])), "listed twice"),
         (enumeration(json!(["A-1"])), "invalid symbol"),
         (json!({"type": "enum", "name": "E", "symbols": ["A"], "default": "B"}), "not one of the symbols"),
-        (with_default(json!("string"), json!(null)), "invalid default of field R.f: expected string"),
-        (with_default(json!("int"), json!(2_147_483_648_u32)), "at most 32 bits"),
-        (with_default(json!("bytes"), json!("\u{100}")), "up to U+00FF"),
-        (with_default(fixed, json!("abc")), "a string of 2 code points"),
-        (with_default(enumeration(json!(["A"])), json!("B")), "one of A"),
-        (with_default(json!(["null", "int"]), json!({"int": 1})), "one of null, int"),
-        (with_default(array(json!("int")), json!([1, "2"])), "R.f at $[1]"),
-        (with_default(json!("R"), json!({})), "at most 100 levels"),
     ] {
         let error = AvroSchema::parse(&invalid.to_string(), &[]).unwrap_err().0;
         assert!(error.contains(message), "{invalid}: {error}");
@@ -201,6 +195,28 @@ fn rejects_invalid_schemas() {
     assert!(AvroSchema::parse("{", &[]).unwrap_err().0.contains("not valid JSON"));
     let deep = format!(r#"{}"int"{}"#, r#"{"type":"array","items":"#.repeat(1000), "}".repeat(1000));
     assert!(AvroSchema::parse(&deep, &[]).unwrap_err().0.contains("nested too deeply"));
+}
+
+#[test]
+fn invalid_defaults_fail_only_when_they_are_needed() {
+    let fixed = json!({"type": "fixed", "name": "F", "size": 2});
+    let without_field = schema(&record("R", json!([])));
+    for (source, message) in [
+        (with_default(json!("string"), json!(null)), "default is invalid: expected string"),
+        (with_default(json!("int"), json!(2_147_483_648_u32)), "at most 32 bits"),
+        (with_default(json!("bytes"), json!("\u{100}")), "up to U+00FF"),
+        (with_default(fixed, json!("abc")), "a string of 2 code points"),
+        (with_default(enumeration(json!(["A"])), json!("B")), "one of A"),
+        (with_default(json!(["null", "int"]), json!({"int": 1})), "one of null, int"),
+        (with_default(array(json!("int")), json!([1, "2"])), "invalid at $[1]"),
+        (with_default(json!("R"), json!({})), "at most 100 levels"),
+    ] {
+        let parsed = schema(&source);
+        assert!(parsed.incompatibilities_with_writer(&parsed).is_empty(), "{source}");
+        let found = parsed.incompatibilities_with_writer(&without_field);
+        assert!(found.len() == 1 && found[0].reason.contains(message), "{source}: {found:?}");
+        assert!(parsed.encode_json("{}").unwrap_err().path.starts_with("$.f"), "{source}");
+    }
 }
 
 #[test]
@@ -264,7 +280,11 @@ fn shared_types_take_no_exponential_time() {
     assert!(empty.to_json(&[]).unwrap_err().reason.contains("whose JSON has at most"));
 
     let defaults = doubling_records(60, json!({"name": "x", "type": "int", "default": 0}), Some(json!({})));
-    assert!(AvroSchema::parse(&defaults.to_string(), &[]).unwrap_err().0.contains("too complex"));
+    let mut needs_default = defaults.clone();
+    needs_default["fields"][60]["name"] = "added".into();
+    needs_default["fields"][60]["default"] = json!({});
+    let found = schema(&needs_default).incompatibilities_with_writer(&schema(&defaults));
+    assert!(found[0].reason.contains("too complex"), "{found:?}");
 }
 
 #[test]

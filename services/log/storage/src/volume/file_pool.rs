@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::error::WriteError;
 use super::file_cache::is_out_of_descriptors;
@@ -50,6 +50,9 @@ const SMALL_ROUNDS_TO_RESUME: u64 = 8;
 /// Zeroing of spare files pauses while the volume's writes are large. This is the interval between checks of whether
 /// zeroing can resume.
 const PAUSED_ZEROING_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Free space, in files, that the writer needs to create a file while another is being zeroed: one file each, and one
+/// more so that the disk does not count as full afterwards.
+const MIN_FILES_FOR_PARALLEL_CREATION: u64 = 3;
 
 /// The spare files, shared by the volume and the thread that refills the pool.
 pub struct FilePool {
@@ -166,21 +169,29 @@ impl FilePool {
     /// Takes a spare file, creating one immediately if the pool is empty.
     pub fn take_spare_file(&self) -> Result<String, WriteError> {
         loop {
-            if let Some(name) = self.ready_files.lock().pop_front() {
+            // On a nearly full disk, wait for the file that is being zeroed. Competing with it for the remaining space
+            // would report a full disk just before that file becomes ready.
+            let is_empty = self.ready_files.lock().is_empty();
+            let is_nearly_full = is_empty && !self.has_room_for_files(MIN_FILES_FOR_PARALLEL_CREATION)?;
+            let creation_guard = is_nearly_full.then(|| self.lock_file_creation_urgently());
+            let ready_file = self.ready_files.lock().pop_front();
+            if let Some(name) = ready_file {
                 self.file_taken_signal.notify_all();
                 self.is_current_file_zeroed.store(true, Ordering::Relaxed);
+                if is_nearly_full {
+                    self.is_disk_full.store(!self.has_room_for_files(1)?, Ordering::Release);
+                }
                 return Ok(name);
             }
             match self.create_file(AllocationMethod::Preallocate) {
                 Err(WriteError::Fatal(error)) if error.kind() == io::ErrorKind::Unsupported => {
+                    drop(creation_guard);
                     self.add_zeroed_file(100)?
                 }
                 Ok(name) => {
                     // Check now whether another file would fit, because no background zeroing is running to detect a
                     // full disk.
-                    let next_file_fits =
-                        self.space_reserve.leaves_room_for(self.file_bytes).map_err(WriteError::Fatal)?;
-                    self.is_disk_full.store(!next_file_fits, Ordering::Release);
+                    self.is_disk_full.store(!self.has_room_for_files(1)?, Ordering::Release);
                     self.is_current_file_zeroed.store(false, Ordering::Relaxed);
                     return Ok(name);
                 }
@@ -364,17 +375,26 @@ impl FilePool {
         self.is_disk_full.load(Ordering::Acquire) && self.ready_files.lock().is_empty()
     }
 
+    fn has_room_for_files(&self, count: u64) -> Result<bool, WriteError> {
+        self.space_reserve.leaves_room_for(count * self.file_bytes).map_err(WriteError::Fatal)
+    }
+
+    /// Takes `file_creation_lock`. The background zeroing thread, which may hold the lock while it pauses, is told to
+    /// finish its file at full speed.
+    fn lock_file_creation_urgently(&self) -> MutexGuard<'_, ()> {
+        self.has_large_rounds.store(false, Ordering::Relaxed);
+        self.has_waiter.store(true, Ordering::Relaxed);
+        let guard = self.file_creation_lock.lock();
+        self.has_waiter.store(false, Ordering::Relaxed);
+        guard
+    }
+
     fn add_zeroed_file(&self, duty_percent: u32) -> Result<(), WriteError> {
-        if duty_percent == 100 {
-            // Make the background zeroing thread stop pausing for large writes, because the thread may hold
-            // `file_creation_lock` during such a pause.
-            self.has_large_rounds.store(false, Ordering::Relaxed);
-            self.has_waiter.store(true, Ordering::Relaxed);
-        }
-        let _guard = self.file_creation_lock.lock();
-        if duty_percent == 100 {
-            self.has_waiter.store(false, Ordering::Relaxed);
-        }
+        let _guard = if duty_percent == 100 {
+            self.lock_file_creation_urgently()
+        } else {
+            self.file_creation_lock.lock()
+        };
         if self.ready_files.lock().len() >= self.target_spare_files.max(1) {
             return Ok(()); // another thread created it in the meantime
         }
@@ -508,25 +528,45 @@ mod tests {
 
     const FILE: u64 = 4 << 20;
 
+    /// Returns a pool whose background thread has paused for large rounds after zeroing part of a file. The thread
+    /// refills the pool until that fails.
+    fn pool_with_paused_zeroing(
+        disk: &SimDisk,
+    ) -> (Arc<FilePool>, thread::JoinHandle<Result<(), WriteError>>) {
+        let pool = Arc::new(FilePool::open(Arc::new(disk.clone()), FILE, 0, 1).unwrap());
+        pool.record_round(LARGE_ROUND_BYTES, Duration::ZERO, FILE);
+        let fill_thread = thread::spawn({
+            let pool = pool.clone();
+            move || loop {
+                pool.wait_for_spare_shortage(PAUSED_ZEROING_POLL_INTERVAL);
+                pool.fill(50)?;
+            }
+        });
+        while disk.used_bytes() < ZERO_CHUNK_BYTES {
+            thread::sleep(PAUSED_ZEROING_POLL_INTERVAL);
+        }
+        (pool, fill_thread)
+    }
+
+    #[test]
+    fn disk_is_not_full_while_the_last_file_is_being_zeroed() {
+        let disk = SimDisk::new(1);
+        let (pool, fill_thread) = pool_with_paused_zeroing(&disk);
+        disk.set_capacity(FILE + ZERO_CHUNK_BYTES / 2);
+        pool.take_spare_file().expect("the partly zeroed file fits");
+        assert!(matches!(fill_thread.join().unwrap(), Err(WriteError::NoSpace)));
+        assert!(pool.is_exhausted());
+    }
+
     #[test]
     fn detects_full_disk_early_with_large_rounds() {
         let disk = SimDisk::new(1);
-        let pool = Arc::new(FilePool::open(Arc::new(disk.clone()), FILE, 0, 1).unwrap());
-        pool.record_round(LARGE_ROUND_BYTES, Duration::ZERO, FILE);
-        let fill_thread = std::thread::spawn({
-            let pool = pool.clone();
-            move || pool.fill(50)
-        });
-        while disk.used_bytes() < ZERO_CHUNK_BYTES {
-            std::thread::sleep(PAUSED_ZEROING_POLL_INTERVAL);
-        }
+        let (pool, fill_thread) = pool_with_paused_zeroing(&disk);
         disk.set_capacity(ZERO_CHUNK_BYTES + 2 * FILE);
         pool.take_spare_file().unwrap();
         assert!(!pool.is_exhausted(), "one more fits");
         pool.take_spare_file().unwrap();
         assert!(pool.is_exhausted(), "the last one that fits is in use");
-        // The thread that fills the next file gets no small write round to wake it here, but its partly filled file
-        // must still be removed.
         assert!(matches!(pool.take_spare_file(), Err(WriteError::NoSpace)));
         assert!(matches!(fill_thread.join().unwrap(), Err(WriteError::NoSpace)));
         assert_eq!(disk.used_bytes(), 2 * FILE);

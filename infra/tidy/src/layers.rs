@@ -338,7 +338,15 @@ pub const LAYER_RULES: &[LayerRule] = &[
     },
     LayerRule {
         name: "meridian-import",
-        may_import: &["meridian-types", "meridian-files", "meridian-tls", "meridian-batch", "meridian-sdk"],
+        may_import: &[
+            "meridian-types",
+            "meridian-files",
+            "meridian-tls",
+            "meridian-batch",
+            "meridian-sdk",
+            "meridian-schema",
+            "meridian-schema-store",
+        ],
         forbidden_libraries: &["rocksdb", "openraft", "axum", "nix", "tonic"],
     },
     LayerRule {
@@ -538,6 +546,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-rating",
             "meridian-ledger",
             "meridian-invoice",
+            "meridian-schema",
         ],
         forbidden_libraries: &["rocksdb", "openraft"],
     },

@@ -119,6 +119,7 @@ async fn send_all(
             Values::Random => events.value(EventStamp { index, due_time }),
             Values::Unstamped => events.unstamped_value(index),
             Values::Flights => flights[index as usize % flights.len()].clone(),
+            Values::Listed(values) => values[index as usize % values.len()].clone(),
         };
         sender.send(events.key(index), value, due_time).await?;
     }

@@ -31,6 +31,7 @@ mod retention;
 mod round;
 mod rows;
 mod run;
+mod schemas;
 mod server;
 mod site;
 mod soak;
@@ -129,9 +130,13 @@ struct Args {
     /// scales the workload down by that factor.
     #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["billing", "kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
     links: Option<f64>,
+    /// Runs the schema suite instead of the standard benchmarks: validate, mirror and memory. A PART below 1 scales the
+    /// workload down by that factor.
+    #[arg(long, value_name = "PART", num_args = 0..=1, default_missing_value = "1", conflicts_with_all = ["links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "case", "turns", "records"])]
+    schemas: Option<f64>,
     /// Runs the soak test for MINUTES instead of the standard benchmarks. Its chart is written next to --out, or to
     /// soak.svg.
-    #[arg(long, value_name = "MINUTES", num_args = 0..=1, default_missing_value = "30", conflicts_with_all = ["links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "only", "case", "turns", "records"])]
+    #[arg(long, value_name = "MINUTES", num_args = 0..=1, default_missing_value = "30", conflicts_with_all = ["schemas", "links", "billing", "kafka", "queues", "groups", "retention", "full", "quick", "only", "case", "turns", "records"])]
     soak: Option<f64>,
     /// Lists the benchmarks and their cases.
     #[arg(long)]
@@ -292,6 +297,7 @@ async fn run(args: &Args, dir: PathBuf, run_results: &mut Option<RunResults>) ->
         .or(args.kafka)
         .or(args.billing)
         .or(args.links)
+        .or(args.schemas)
         .or(args.soak)
     {
         let report = match (args.groups, args.queues, args.kafka) {
@@ -300,6 +306,7 @@ async fn run(args: &Args, dir: PathBuf, run_results: &mut Option<RunResults>) ->
             (.., Some(_)) => Box::pin(listener::measure(scale, &args.only, dir)).await?,
             _ if args.billing.is_some() => Box::pin(billing::measure(scale, &args.only, dir)).await?,
             _ if args.links.is_some() => Box::pin(links::measure(scale, &args.only, dir)).await?,
+            _ if args.schemas.is_some() => Box::pin(schemas::measure(scale, &args.only, dir)).await?,
             _ if args.soak.is_some() => {
                 let chart_path = args.out.clone().unwrap_or_else(|| "soak".into()).with_extension("svg");
                 Box::pin(soak::measure(scale, dir, &chart_path)).await?

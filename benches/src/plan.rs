@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 /// Partitions per stream, in systems that have them. This is the default of `meridian stream create`.
@@ -206,6 +207,8 @@ pub enum Values {
     Unstamped,
     /// Real flights in JSON. They have no stamp, so the load cannot have readers.
     Flights,
+    /// These values in rotation. They have no stamp either.
+    Listed(&'static [Bytes]),
 }
 
 /// The parameters of a publish load.

@@ -1,0 +1,97 @@
+//! Generates 1 KiB orders in Avro, Protobuf and JSON, with the prefix that Confluent's serializers write.
+
+use bytes::Bytes;
+use meridian_schema::framing::with_id_prefix;
+use meridian_schema::{Format, Schema};
+use meridian_sdk::v1::{SchemaDefinition, SchemaFormat};
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use serde_json::{Value, json};
+
+use crate::error::BenchError;
+use crate::plan::VALUE_BYTES;
+
+pub const AVRO_SCHEMA: &str = include_str!("order.avsc");
+const PROTOBUF_SCHEMA: &str = include_str!("order.proto.txt");
+const JSON_SCHEMA: &str = include_str!("order.schema.json");
+/// The id of the first schema in a new cluster.
+const SCHEMA_ID: u32 = 1;
+/// Number of different orders. With only one, the CPU would predict every branch of a validator.
+const ORDER_COUNT: usize = 500;
+
+/// A schema, and event values that are valid for it.
+pub struct Orders {
+    pub schema: Schema,
+    pub definition: SchemaDefinition,
+    /// Static, so that the load generator needs no reference counts.
+    pub values: &'static [Bytes],
+}
+
+/// Returns the orders of each format.
+pub fn generate() -> Result<[Orders; 3], BenchError> {
+    Ok([
+        generate_format(Format::Avro, SchemaFormat::Avro, AVRO_SCHEMA)?,
+        generate_format(Format::Protobuf, SchemaFormat::Protobuf, PROTOBUF_SCHEMA)?,
+        generate_format(Format::Json, SchemaFormat::Json, JSON_SCHEMA)?,
+    ])
+}
+
+fn generate_format(format: Format, api_format: SchemaFormat, text: &str) -> Result<Orders, BenchError> {
+    let schema = Schema::parse(format, text, &[]).map_err(|error| BenchError::other(error.to_string()))?;
+    let mut rng = StdRng::seed_from_u64(1);
+    let mut values = Vec::new();
+    for _ in 0..ORDER_COUNT {
+        values.push(Bytes::from_static(random_order(&schema, &mut rng)?.leak()));
+    }
+    let definition =
+        SchemaDefinition { format: api_format.into(), text: text.to_owned(), ..Default::default() };
+    Ok(Orders { schema, definition, values: values.leak() })
+}
+
+/// Encodes an order with as many items as fit in [`VALUE_BYTES`], and a note that fills the rest.
+fn random_order(schema: &Schema, rng: &mut StdRng) -> Result<Vec<u8>, BenchError> {
+    let (id, customer) = (rng.random::<u128>(), rng.random_range(1..10_000_000_u32));
+    let encode = |items: &[Value], note_bytes: usize| {
+        let order = json!({
+            "id": format!("{id:032x}"),
+            "created_at": 1_800_000_000_000 + u64::from(customer),
+            "status": "PAID",
+            "customer": {"id": customer, "email": format!("user{customer}@example.com"), "is_business": true},
+            "items": items,
+            "note": "n".repeat(note_bytes),
+        });
+        match schema.encode_json(&order.to_string(), None) {
+            Ok(body) => Ok(with_id_prefix(SCHEMA_ID, &body)),
+            Err(violation) => Err(BenchError::other(format!("cannot encode an order: {violation}"))),
+        }
+    };
+    let mut items = Vec::new();
+    while encode(&items, 0)?.len() <= VALUE_BYTES {
+        items.push(json!({
+            "sku": format!("SKU-{:08}", rng.random_range(0..100_000_000_u32)),
+            "title": "t".repeat(rng.random_range(20..60_usize)),
+            "quantity": rng.random_range(1..200_u32),
+            "price": f64::from(rng.random_range(1..100_000_u32)) / 100.0,
+        }));
+    }
+    items.pop();
+    encode(&items, VALUE_BYTES - encode(&items, 0)?.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_schema::framing::Payload;
+
+    use super::*;
+
+    #[test]
+    fn orders_are_valid_and_have_one_kibibyte() {
+        for orders in generate().unwrap() {
+            for value in orders.values {
+                // A long note needs another byte for its length.
+                assert!((VALUE_BYTES..=VALUE_BYTES + 1).contains(&value.len()), "{}", value.len());
+                orders.schema.validate(&Payload::parse(value, None).unwrap()).unwrap();
+            }
+        }
+    }
+}

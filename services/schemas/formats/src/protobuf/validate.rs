@@ -10,6 +10,9 @@ use prost_reflect::{EnumDescriptor, FileDescriptor, Kind, MessageDescriptor, Syn
 use crate::error::Violation;
 use crate::source::MAX_DEPTH;
 
+/// The violation is boxed so that results are returned in registers.
+type Checked<T> = Result<T, Box<Violation>>;
+
 #[derive(Debug, Default)]
 pub(super) struct Validator {
     /// The file's messages, and all messages that their fields use.
@@ -139,7 +142,7 @@ impl Validator {
     }
 
     pub fn validate(&self, indexes: &[u32], mut body: &[u8]) -> Result<(), Violation> {
-        self.check_message(self.table(indexes)?, &mut body, None, 1)
+        self.check_message(self.table(indexes)?, &mut body, None, 1).map_err(|violation| *violation)
     }
 
     /// Reads fields up to the end of `input`, or up to the end of the group with the number `group`.
@@ -149,9 +152,9 @@ impl Validator {
         input: &mut &[u8],
         group: Option<u32>,
         depth: usize,
-    ) -> Result<(), Violation> {
+    ) -> Checked<()> {
         if depth > MAX_DEPTH {
-            return Err(too_deep());
+            return Err(Box::new(too_deep()));
         }
         let (mut one_word, mut many_words) = ([0_u64], Vec::new());
         let present: &mut [u64] = if message.required_fields <= 64 {
@@ -166,9 +169,10 @@ impl Validator {
                 skip_value(input, number, wire_type, depth)?;
                 continue;
             };
-            let before = &start[..start.len() - input.len()];
+            let remaining = input.len();
             if let Err(violation) = self.check_value(field, wire_type, input, depth) {
-                return Err(message.locate(violation, field, wire_type, before));
+                let before = &start[..start.len() - remaining];
+                return Err(Box::new(message.locate(*violation, field, wire_type, before)));
             }
             if let Some(index) = field.required_index {
                 present[index as usize / 64] |= 1 << (index % 64);
@@ -180,20 +184,20 @@ impl Validator {
                 message.fields.iter().find(|field| field.required_index.is_some_and(is_absent))
             {
                 let violation = Violation::new("expected a value, because the field is required");
-                return Err(violation.in_field(&message.describe(field.number).0));
+                return Err(Box::new(violation.in_field(&message.describe(field.number).0)));
             }
         }
         Ok(())
     }
 
-    #[inline]
+    #[inline(always)]
     fn check_value(
         &self,
         field: &Field,
         wire_type: WireType,
         input: &mut &[u8],
         depth: usize,
-    ) -> Result<(), Violation> {
+    ) -> Checked<()> {
         if wire_type != field.wire_type {
             return self.check_packed(field, wire_type, input);
         }
@@ -215,7 +219,7 @@ impl Validator {
     }
 
     #[inline]
-    fn check_varint(&self, field: &Field, input: &mut &[u8]) -> Result<(), Violation> {
+    fn check_varint(&self, field: &Field, input: &mut &[u8]) -> Checked<()> {
         let value = read_varint(input)?;
         match field.content {
             Content::ClosedEnum(position)
@@ -228,7 +232,7 @@ impl Validator {
     }
 
     /// Checks a value whose wire type is not the field's. Only a packed list may have another one.
-    fn check_packed(&self, field: &Field, wire_type: WireType, input: &mut &[u8]) -> Result<(), Violation> {
+    fn check_packed(&self, field: &Field, wire_type: WireType, input: &mut &[u8]) -> Checked<()> {
         let is_packed = field.is_repeated && wire_type == WireType::LengthDelimited;
         let item_bytes = match field.wire_type {
             WireType::Varint if is_packed => {
@@ -242,13 +246,13 @@ impl Validator {
             WireType::SixtyFourBit if is_packed => 8,
             expected => {
                 let (expected, found) = (wire_type_name(expected), wire_type_name(wire_type));
-                return Err(Violation::new(format!("expected wire type {expected}, found {found}")));
+                return Err(invalid(&format!("expected wire type {expected}, found {found}")));
             }
         };
         if read_delimited(input)?.len().is_multiple_of(item_bytes) {
             Ok(())
         } else {
-            Err(Violation::new(format!("expected a packed list of {item_bytes}-byte values")))
+            Err(invalid(&format!("expected a packed list of {item_bytes}-byte values")))
         }
     }
 }
@@ -300,8 +304,8 @@ impl Message {
 }
 
 /// Reads the number and the wire type of the next field. Returns `None` at the end of the message or of `group`.
-#[inline]
-fn next_field(input: &mut &[u8], group: Option<u32>) -> Result<Option<(u32, WireType)>, Violation> {
+#[inline(always)]
+fn next_field(input: &mut &[u8], group: Option<u32>) -> Checked<Option<(u32, WireType)>> {
     if input.is_empty() && group.is_none() {
         return Ok(None);
     }
@@ -321,8 +325,8 @@ fn next_field(input: &mut &[u8], group: Option<u32>) -> Result<Option<(u32, Wire
 }
 
 /// Reads a value, and checks only that it is complete.
-#[inline]
-fn skip_value(input: &mut &[u8], number: u32, wire_type: WireType, depth: usize) -> Result<(), Violation> {
+#[inline(always)]
+fn skip_value(input: &mut &[u8], number: u32, wire_type: WireType, depth: usize) -> Checked<()> {
     match wire_type {
         WireType::Varint => read_varint(input).map(drop),
         WireType::SixtyFourBit => read_bytes(input, 8).map(drop),
@@ -332,9 +336,9 @@ fn skip_value(input: &mut &[u8], number: u32, wire_type: WireType, depth: usize)
     }
 }
 
-fn skip_group(input: &mut &[u8], group: u32, depth: usize) -> Result<(), Violation> {
+fn skip_group(input: &mut &[u8], group: u32, depth: usize) -> Checked<()> {
     if depth > MAX_DEPTH {
-        return Err(too_deep());
+        return Err(Box::new(too_deep()));
     }
     while let Some((number, wire_type)) = next_field(input, Some(group))? {
         skip_value(input, number, wire_type, depth)?;
@@ -342,8 +346,8 @@ fn skip_group(input: &mut &[u8], group: u32, depth: usize) -> Result<(), Violati
     Ok(())
 }
 
-#[inline]
-fn read_varint(input: &mut &[u8]) -> Result<u64, Violation> {
+#[inline(always)]
+fn read_varint(input: &mut &[u8]) -> Checked<u64> {
     let bytes = *input;
     if let [byte @ 0..0x80, rest @ ..] = bytes {
         *input = rest;
@@ -363,14 +367,14 @@ fn read_varint(input: &mut &[u8]) -> Result<u64, Violation> {
     Err(truncated())
 }
 
-#[inline]
-fn read_delimited<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], Violation> {
+#[inline(always)]
+fn read_delimited<'a>(input: &mut &'a [u8]) -> Checked<&'a [u8]> {
     let length = usize::try_from(read_varint(input)?).unwrap_or(usize::MAX);
     read_bytes(input, length)
 }
 
 #[inline]
-fn read_bytes<'a>(input: &mut &'a [u8], length: usize) -> Result<&'a [u8], Violation> {
+fn read_bytes<'a>(input: &mut &'a [u8], length: usize) -> Checked<&'a [u8]> {
     let (bytes, rest) = input.split_at_checked(length).ok_or_else(truncated)?;
     *input = rest;
     Ok(bytes)
@@ -389,13 +393,13 @@ fn wire_type_name(wire_type: WireType) -> &'static str {
 }
 
 #[cold]
-fn invalid(reason: &str) -> Violation {
-    Violation::new(reason)
+fn invalid(reason: &str) -> Box<Violation> {
+    Box::new(Violation::new(reason))
 }
 
 #[cold]
-fn truncated() -> Violation {
-    Violation::new("expected more bytes; the payload is truncated")
+fn truncated() -> Box<Violation> {
+    invalid("expected more bytes; the payload is truncated")
 }
 
 #[cold]

@@ -44,10 +44,8 @@ impl Violations {
             0 => String::new(),
             others => format!(" (other violations in the batch: {others})"),
         };
-        let message = format!(
-            "event {index} violates the contract of stream {stream}: {}. The event's batch was not stored{others}",
-            self.description
-        );
+        let message =
+            format!("event {index} violates the contract of stream {stream}: {}{others}", self.description);
         let indexes: Vec<String> = self.event_indexes.iter().map(u32::to_string).collect();
         ApiError::new(Reason::BadBatch, message)
             .with(EVENT_INDEX_DETAIL_KEY, index)

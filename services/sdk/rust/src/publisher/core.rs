@@ -4,7 +4,7 @@
 //! - Once a batch has a sequence number, its bytes and that number never change while its stream exists.
 //! - A partition's batches are sent and resent in order.
 //! - An event fails only when no earlier event of its partition is pending. All events that were queued for that
-//!   partition before the failure fail too.
+//!   partition before the failure fail too. The exception is an event that violates the stream's contract.
 //! - A producer session is used only once per partition.
 //! - A partition sends to one node at a time. The partition switches nodes either after all its requests are answered,
 //!   or by resending from its oldest batch.
@@ -592,6 +592,9 @@ impl<W: Waiters> PublisherCore<W> {
     fn fail_batches_if_rejected(&mut self, now: Instant, index: usize) {
         let oldest_batch = self.partitions[index].sequenced_batches.front_mut();
         let Some(error) = oldest_batch.and_then(|batch| batch.rejection.take()) else { return };
+        if self.fail_invalid_event(now, index, &error) {
+            return;
+        }
         let earlier_error = Arc::new(error.clone());
         let mut oldest_batch_error = Some(error);
         for DroppedBatch { waiters, event_count, attempts } in self.partitions[index].drop_all(now) {

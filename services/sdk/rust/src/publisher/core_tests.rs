@@ -10,6 +10,8 @@ mod repartition;
 mod seeds;
 #[path = "core_server_tests.rs"]
 mod server;
+#[path = "core_violation_tests.rs"]
+mod violation;
 
 use std::time::{Duration, Instant};
 

@@ -33,7 +33,7 @@ pub(super) struct Session {
 }
 
 /// A batch that has no sequence number yet.
-struct PendingBatch<W> {
+pub(super) struct PendingBatch<W> {
     builder: BatchBuilder,
     keyed_event_ranges: KeyedEventRanges,
     waiters: W,
@@ -120,7 +120,7 @@ pub(super) struct Partition<W> {
     last_session_generation: u64,
     next_sequence: Sequence,
     pub(super) sequenced_batches: VecDeque<SequencedBatch<W>>,
-    closed_batches: VecDeque<PendingBatch<W>>,
+    pub(super) closed_batches: VecDeque<PendingBatch<W>>,
     open_batch: Option<PendingBatch<W>>,
     /// Whether sending of new batches is suspended because the stream's partition count is changing.
     is_draining: bool,
@@ -514,12 +514,15 @@ impl<W: Waiters> Partition<W> {
         later_batches.for_each(|batch| batch.state = BatchState::NotStored);
     }
 
-    /// Removes and returns, in order, all batches that are not stored, and lets the partition send again. If any of
-    /// these batches has a sequence number, the producer session is ended, so that requests still in flight cannot be
-    /// appended.
+    /// Lets the partition send again after it was drained.
+    pub(super) fn stop_draining(&mut self) {
+        (self.is_stream_gone, self.is_draining) = (false, false);
+    }
+
+    /// Removes and returns, in order, all batches that are not stored. If any of these batches has a sequence number,
+    /// the producer session is ended, so that requests still in flight cannot be appended.
     pub(super) fn reclaim(&mut self) -> Vec<ReclaimedBatch<W>> {
         self.close_open_batch();
-        (self.is_stream_gone, self.is_draining) = (false, false);
         let mut reclaimed_batches = Vec::new();
         for batch in self.sequenced_batches.drain(..).filter(|batch| batch.state == BatchState::NotStored) {
             self.session = None;
@@ -530,10 +533,9 @@ impl<W: Waiters> Partition<W> {
         }
         for PendingBatch { builder, keyed_event_ranges, waiters } in self.closed_batches.drain(..) {
             // Skip compression, because the batch is decoded again immediately.
-            match builder.with_codec(Codec::None).build() {
-                Ok(batch) => reclaimed_batches.push(ReclaimedBatch { batch, keyed_event_ranges, waiters }),
-                Err(error) => unreachable!("a closed batch is non-empty and has no producer: {error}"),
-            }
+            let batch = builder.with_codec(Codec::None).build();
+            let batch = batch.unwrap_or_else(|error| unreachable!("a closed batch must encode: {error}"));
+            reclaimed_batches.push(ReclaimedBatch { batch, keyed_event_ranges, waiters });
         }
         reclaimed_batches
     }

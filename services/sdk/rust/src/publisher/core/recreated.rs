@@ -20,7 +20,7 @@ use super::PublisherCore;
 pub(super) struct RecreatedStream {
     pub(super) partitions: u32,
     /// The error with which a node reported the recreation.
-    error: ApiError,
+    pub(super) error: ApiError,
 }
 
 impl<W: Waiters> PublisherCore<W> {
@@ -114,17 +114,5 @@ impl<W: Waiters> PublisherCore<W> {
                 self.record_outcome(waiters, event_count, Err(error));
             }
         }
-    }
-
-    /// Fails an event whose partition does not exist in the recreated stream.
-    pub(super) fn fail_event(&mut self, waiter: W::Entry, recreated: Option<&RecreatedStream>) -> W::Ticket {
-        let mut waiters = W::default();
-        let ticket = waiters.add(waiter);
-        let error = recreated.map_or(PublishError::Closed, |recreated| PublishError::Refused {
-            error: recreated.error.clone(),
-            stored: Stored::No,
-        });
-        self.record_outcome(waiters, 1, Err(error));
-        ticket
     }
 }

@@ -1,4 +1,4 @@
-//! Remaps keys to partitions after a stream gains partitions or is recreated.
+//! Rebatches events after a stream gains partitions or is recreated, or after an event violates its contract.
 //!
 //! Nothing is sent to a key's new partition until all earlier requests are answered, which preserves per-key order.
 //! Events that were not stored or never sent are then rebatched in order.
@@ -13,8 +13,12 @@ use meridian_wire::v1::PublishBatchesResponse;
 use meridian_wire::v1::publish_batches_response::Result as BatchOutcome;
 
 use super::PublisherCore;
-use crate::publisher::partition::{Partition, ReclaimedBatch};
+use crate::publisher::error::{PublishError, Stored};
+use crate::publisher::partition::{BatchState, Partition, ReclaimedBatch};
 use crate::publisher::receipt::Waiters;
+
+/// Each violation costs a round trip. After this many in a row, a partition's pending events fail together.
+const MAX_CONSECUTIVE_VIOLATIONS: u32 = 100;
 
 impl<W: Waiters> PublisherCore<W> {
     /// Returns the number of partitions that events can be sent to.
@@ -70,38 +74,72 @@ impl<W: Waiters> PublisherCore<W> {
         self.settings.partitions = recreated_stream.as_ref().map_or(self.partitions(), |new| new.partitions);
         let partition_count = self.settings.partitions as usize;
         let reclaim_batches = |(index, partition): (usize, &mut Partition<W>)| {
+            partition.stop_draining();
             partition.reclaim().into_iter().map(move |batch| (index, batch)).collect::<Vec<_>>()
         };
         let batches: Vec<_> = self.partitions.iter_mut().enumerate().flat_map(reclaim_batches).collect();
         self.partitions.truncate(partition_count);
         self.sticky_partition %= partition_count;
-        for (index, ReclaimedBatch { batch, keyed_event_ranges, waiters }) in batches {
-            let events = match decode(batch, &Limits::FOR_STORED_BATCHES) {
-                Ok(events) => events,
-                // Decoding cannot fail, because this publisher built the batch within the same limits that the decoder
-                // applies.
-                Err(error) => unreachable!("a locally built batch must decode: {error}"),
-            };
-            let mut tickets = Vec::with_capacity(events.len());
-            for (position, (Record { event, .. }, waiter)) in (0..).zip(events.zip(waiters.to_entries(now))) {
-                let is_partitioned_by_key = keyed_event_ranges.contains(position);
-                let target_partition = match &event.key {
-                    Some(key) if is_partitioned_by_key => {
-                        partition_for_key(key, self.settings.partitions).0 as usize
-                    }
-                    _ => index,
-                };
-                let Some(partition) = self.partitions.get_mut(target_partition) else {
-                    tickets.push(self.fail_event(waiter, recreated_stream.as_ref()));
-                    continue;
-                };
-                match partition.push(&event, is_partitioned_by_key, waiter, &mut self.buffer_pool) {
-                    Ok(ticket) => tickets.push(ticket),
-                    Err(error) => unreachable!("an event from a valid batch must fit a new one: {error}"),
-                }
-            }
-            waiters.redirect(tickets);
+        let error =
+            recreated_stream.map(|new| PublishError::Refused { error: new.error, stored: Stored::No });
+        for (index, batch) in batches {
+            self.requeue(now, index, batch, None, error.as_ref().unwrap_or(&PublishError::Closed));
         }
+        self.needs_wake = true;
+    }
+
+    /// Fails only the event for which the partition's oldest batch was rejected, and queues the other sent events for a
+    /// new session. Returns `false` if the whole batch must fail instead.
+    pub(super) fn fail_invalid_event(&mut self, now: Instant, index: usize, error: &PublishError) -> bool {
+        let PublishError::Refused { error: rejection, stored: Stored::No } = error else { return false };
+        let mut invalid = rejection.metadata.get("event_index").and_then(|text| text.parse::<u32>().ok());
+        let partition = &mut self.partitions[index];
+        if invalid.is_none() || partition.consecutive_rejections >= MAX_CONSECUTIVE_VIOLATIONS {
+            partition.consecutive_rejections = 0;
+            return false;
+        }
+        partition.consecutive_rejections += 1;
+        partition.sequenced_batches.iter_mut().for_each(|batch| batch.state = BatchState::NotStored);
+        partition.schedule_resend(now);
+        partition.close_open_batch();
+        let unsent_batches = std::mem::take(&mut partition.closed_batches);
+        for batch in partition.reclaim() {
+            self.requeue(now, index, batch, invalid.take(), error);
+        }
+        self.partitions[index].close_open_batch();
+        self.partitions[index].closed_batches.extend(unsent_batches);
+        true
+    }
+
+    /// Queues the events of a batch from partition `index` again. The event at position `invalid`, and events whose
+    /// partition no longer exists, fail with `error`.
+    fn requeue(
+        &mut self,
+        now: Instant,
+        index: usize,
+        ReclaimedBatch { batch, keyed_event_ranges, waiters }: ReclaimedBatch<W>,
+        invalid: Option<u32>,
+        error: &PublishError,
+    ) {
+        let events = decode(batch, &Limits::FOR_STORED_BATCHES)
+            .unwrap_or_else(|error| unreachable!("a locally built batch must decode: {error}"));
+        let mut tickets = Vec::with_capacity(events.len());
+        for (position, (Record { event, .. }, waiter)) in (0..).zip(events.zip(waiters.to_entries(now))) {
+            let by_key = keyed_event_ranges.contains(position);
+            let key = event.key.as_ref().filter(|_| by_key);
+            let target = key.map_or(index, |key| partition_for_key(key, self.settings.partitions).0 as usize);
+            if let Some(partition) = self.partitions.get_mut(target).filter(|_| invalid != Some(position)) {
+                let ticket = partition.push(&event, by_key, waiter, &mut self.buffer_pool);
+                tickets.push(ticket.unwrap_or_else(|error| unreachable!("a valid event must fit: {error}")));
+                continue;
+            }
+            // The earlier events get their own batch, so that a later violation does not delay them again.
+            self.partitions.get_mut(target).into_iter().for_each(Partition::close_open_batch);
+            let mut failed = W::default();
+            tickets.push(failed.add(waiter));
+            self.record_outcome(failed, 1, Err(error.clone()));
+        }
+        waiters.redirect(tickets);
         self.needs_wake = true;
     }
 }

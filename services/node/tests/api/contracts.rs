@@ -4,7 +4,9 @@ use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
 use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use kafka_protocol::messages::{AddPartitionsToTxnRequest, InitProducerIdRequest, ProduceRequest, TransactionalId};
+use kafka_protocol::messages::{
+    AddPartitionsToTxnRequest, InitProducerIdRequest, ProduceRequest, TransactionalId,
+};
 use kafka_protocol::protocol::StrBytes;
 use meridian_batch::{BatchBuilder, Codec, Header, set_transactional_flag};
 use meridian_sdk::{Client, ClientOptions, PublishError, PublisherOptions, Stored};
@@ -14,8 +16,8 @@ use meridian_wire::{ApiError, Reason, v1};
 use tonic::transport::Channel;
 
 use crate::access::{
-    client_with_key, create_service_account, owner_admin, read_owner_key, start_with_auth, stream_settings, subscribe,
-    with_api_key,
+    client_with_key, create_service_account, owner_admin, read_owner_key, start_with_auth, stream_settings,
+    subscribe, with_api_key,
 };
 use crate::kafka_client::{KafkaClient, add_kafka_listener, to_topic_name};
 use crate::mirror_retention::{enable_fast_retention, wait_for_offset_range};
@@ -45,8 +47,11 @@ async fn create_orders(node: &TestNode) {
 }
 
 fn contract_request(report_only: bool) -> v1::PutStreamContractRequest {
-    let contract =
-        v1::StreamContract { value_enforcement: SchemaEnforcement::Payload.into(), report_only, ..Default::default() };
+    let contract = v1::StreamContract {
+        value_enforcement: SchemaEnforcement::Payload.into(),
+        report_only,
+        ..Default::default()
+    };
     v1::PutStreamContractRequest { stream: Some(stream_ref("orders")), contract: Some(contract) }
 }
 
@@ -64,7 +69,12 @@ async fn list_clients(node: &TestNode) -> v1::ListStreamClientsResponse {
 }
 
 fn delete_request(permanent: bool, force: bool) -> v1::DeleteSchemaVersionsRequest {
-    v1::DeleteSchemaVersionsRequest { subject: "orders-value".to_owned(), permanent, force, ..Default::default() }
+    v1::DeleteSchemaVersionsRequest {
+        subject: "orders-value".to_owned(),
+        permanent,
+        force,
+        ..Default::default()
+    }
 }
 
 async fn delete_subject(node: &TestNode, permanent: bool, force: bool) -> Result<(), ApiError> {
@@ -88,7 +98,10 @@ async fn violations_are_first_reported_and_then_rejected() {
     let error = assert_reason(publish(&node, batch()).await, Reason::BadBatch, "an enforced contract");
     let expected = "event 1 violates the contract of stream orders: the value does not match schema 1";
     assert!(error.message.starts_with(expected), "{error}");
-    assert_eq!(["event_index", "part", "path"].map(|key| error.metadata[key].as_str()), ["1", "value", "$.price"]);
+    assert_eq!(
+        ["event_index", "part", "path"].map(|key| error.metadata[key].as_str()),
+        ["1", "value", "$.price"]
+    );
     assert_reason(publish(&node, batch_of(&[UNKNOWN_ID], None)).await, Reason::BadBatch, "an unknown id");
     assert_eq!(node.end_offset("orders", 0).await, 8);
     for (outcome, expected) in [("reported", 2), ("rejected", 3)] {
@@ -116,7 +129,8 @@ async fn large_compressed_batch_is_checked_to_its_end() {
         builder.build().unwrap()
     };
     publish(&node, batch_ending_with(VALID)).await.unwrap();
-    let error = assert_reason(publish(&node, batch_ending_with(INVALID)).await, Reason::BadBatch, "the last event");
+    let error =
+        assert_reason(publish(&node, batch_ending_with(INVALID)).await, Reason::BadBatch, "the last event");
     assert_eq!(error.metadata["event_index"], "20");
 }
 
@@ -159,21 +173,31 @@ async fn retry_of_batch_stored_before_the_contract_is_a_duplicate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rust_publisher_continues_after_a_rejection() {
+async fn rust_publisher_fails_only_the_invalid_events() {
     let node = TestNode::start().await;
     create_orders(&node).await;
     enforce(&node, false).await;
-    let client = Client::connect(vec![format!("http://{}", node.config.listen.client)], ClientOptions::default());
-    let publisher = client.unwrap().publisher("orders", PublisherOptions::default()).await.unwrap();
-    for value in [VALID, INVALID, VALID, INVALID, INVALID, VALID] {
-        let result = publisher.send(meridian_sdk::Event::new(value).with_key("k")).await.unwrap().await;
-        match result {
-            Ok(_) => assert_eq!(value, VALID),
-            Err(PublishError::Refused { stored: Stored::No, .. }) => assert_eq!(value, INVALID),
-            Err(error) => panic!("{error}"),
+    let client =
+        Client::connect(vec![format!("http://{}", node.config.listen.client)], ClientOptions::default());
+    let options = PublisherOptions { batch_bytes: 300, ..PublisherOptions::default() };
+    let publisher = client.unwrap().publisher("orders", options).await.unwrap();
+    let mut deliveries = Vec::new();
+    for value in [INVALID, VALID, VALID, INVALID, UNKNOWN_ID, VALID, VALID].repeat(10) {
+        deliveries
+            .push((value, publisher.send(meridian_sdk::Event::new(value).with_key("k")).await.unwrap()));
+    }
+    let mut offsets = Vec::new();
+    for (value, delivery) in deliveries {
+        match delivery.await {
+            Ok(ack) if value == VALID => offsets.push(ack.offset.0),
+            Err(PublishError::Refused { error, stored: Stored::No }) if value != VALID => {
+                assert_eq!(error.metadata["path"], if value == INVALID { "$.price" } else { "$" });
+            }
+            result => panic!("{value:?}: {result:?}"),
         }
     }
-    assert_eq!(node.end_offset("orders", 0).await + node.end_offset("orders", 1).await, 3);
+    assert_eq!(offsets, Vec::from_iter(0..40));
+    assert_eq!(node.end_offset("orders", 0).await + node.end_offset("orders", 1).await, 40);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -183,19 +207,24 @@ async fn kafka_producer_gets_record_errors_also_in_a_transaction() {
     enforce(&node, false).await;
     let mut client = KafkaClient::connect(&node).await;
     let data = PartitionProduceData::default().with_records(Some(batch_of(&[VALID, INVALID, "text"], None)));
-    let topic = TopicProduceData::default().with_name(to_topic_name("orders")).with_partition_data(vec![data]);
+    let topic =
+        TopicProduceData::default().with_name(to_topic_name("orders")).with_partition_data(vec![data]);
     let request = ProduceRequest::default().with_acks(-1).with_timeout_ms(PRODUCE_TIMEOUT_MS);
     let response = client.call(9, request.with_topic_data(vec![topic])).await;
     let rejection = &response.responses[0].partition_responses[0];
     let indexes: Vec<i32> = rejection.record_errors.iter().map(|error| error.batch_index).collect();
     assert_eq!((rejection.error_code, indexes), (ResponseError::InvalidRecord.code(), vec![1, 2]));
-    assert!(rejection.error_message.as_ref().is_some_and(|message| message.contains("at $.price")), "{rejection:?}");
+    assert!(
+        rejection.error_message.as_ref().is_some_and(|message| message.contains("at $.price")),
+        "{rejection:?}"
+    );
     assert_eq!(rejection.record_errors[0].batch_index_error_message, rejection.error_message);
 
     let id = TransactionalId(StrBytes::from_static_str("checkout"));
     let request = InitProducerIdRequest::default().with_transactional_id(Some(id.clone()));
     let producer = client.call(4, request.with_transaction_timeout_ms(60_000)).await;
-    let topic = AddPartitionsToTxnTopic::default().with_name(to_topic_name("orders")).with_partitions(vec![0]);
+    let topic =
+        AddPartitionsToTxnTopic::default().with_name(to_topic_name("orders")).with_partitions(vec![0]);
     let request = AddPartitionsToTxnRequest::default()
         .with_v3_and_below_transactional_id(id)
         .with_v3_and_below_producer_id(producer.producer_id)
@@ -204,7 +233,10 @@ async fn kafka_producer_gets_record_errors_also_in_a_transaction() {
     client.call(3, request).await;
     for (value, expected) in [(INVALID, Err(ResponseError::InvalidRecord)), (VALID, Ok(0))] {
         let batch = batch_of(&[value], Some((producer.producer_id.0, producer.producer_epoch, 0)));
-        assert_eq!(client.produce("orders", set_transactional_flag(batch), PRODUCE_TIMEOUT_MS).await, expected);
+        assert_eq!(
+            client.produce("orders", set_transactional_flag(batch), PRODUCE_TIMEOUT_MS).await,
+            expected
+        );
     }
 }
 
@@ -239,7 +271,12 @@ async fn lists_clients_of_both_protocols_in_all_reachable_regions() {
         .map(|client| (client.region.as_str(), client.protocol.as_str(), client.publishes, client.violations))
         .collect();
     summary.sort_unstable();
-    let expected = [("eu", "kafka", false, 0), ("eu", "kafka", true, 2), ("us", "grpc", false, 0), ("us", "grpc", true, 0)];
+    let expected = [
+        ("eu", "kafka", false, 0),
+        ("eu", "kafka", true, 2),
+        ("us", "grpc", false, 0),
+        ("us", "grpc", true, 0),
+    ];
     assert_eq!(summary, expected);
     for client in &clients {
         assert_eq!(client.client_id.contains("tonic"), client.protocol == "grpc", "{client:?}");
@@ -255,7 +292,10 @@ async fn decodes_payloads_and_explains_those_that_it_cannot() {
     let node = TestNode::start().await;
     node.create_stream("orders", 1).await;
     let schema = r#"{"type": "record", "name": "Order", "fields": [{"name": "price", "type": "long"}]}"#;
-    schemas(&node).register_schema(register_request("orders-value", SchemaFormat::Avro, schema)).await.unwrap();
+    schemas(&node)
+        .register_schema(register_request("orders-value", SchemaFormat::Avro, schema))
+        .await
+        .unwrap();
     let encoded = |data: &'static str, header: &'static str| v1::EncodedPayload {
         data: data.into(),
         schema_id_header: header.into(),
@@ -283,7 +323,8 @@ async fn schema_in_use_is_deleted_permanently_only_with_force() {
     let node = TestNode::start().await;
     create_orders(&node).await;
     node.create_stream("archive", 1).await;
-    let publish_to_archive = async |batch: Bytes| node.publish_batch(batch_request("archive", 0, batch)).await.unwrap();
+    let publish_to_archive =
+        async |batch: Bytes| node.publish_batch(batch_request("archive", 0, batch)).await.unwrap();
     for _ in 0..5 {
         publish_to_archive(batch_of(&[UNKNOWN_ID; 1000], None)).await;
     }
@@ -293,12 +334,16 @@ async fn schema_in_use_is_deleted_permanently_only_with_force() {
     let request = register_request("orders-value", SchemaFormat::Json, ORDER_SCHEMA);
     let id = schemas(&node).register_schema(request).await.unwrap().into_inner().version.unwrap().id;
     // This event is backdated, compressed and in another stream, and has the id in a header.
-    let header = Header { key: "__value_schema_id".to_owned(), value: Some([&[0][..], &id.to_be_bytes()[..]].concat().into()) };
+    let header = Header {
+        key: "__value_schema_id".to_owned(),
+        value: Some([&[0][..], &id.to_be_bytes()[..]].concat().into()),
+    };
     let mut builder = BatchBuilder::new(Codec::Lz4);
     builder.push(&meridian_batch::Event { headers: vec![header], ..event("{}") }).unwrap();
     publish_to_archive(builder.build().unwrap()).await;
     delete_subject(&node, false, false).await.unwrap();
-    let error = assert_reason(delete_subject(&node, true, false).await, Reason::CatalogRefused, "a schema in use");
+    let error =
+        assert_reason(delete_subject(&node, true, false).await, Reason::CatalogRefused, "a schema in use");
     assert!(error.message.contains("stream archive") && error.message.contains("offset 5000"), "{error}");
     delete_subject(&node, true, true).await.unwrap();
 }
@@ -309,19 +354,28 @@ async fn permanent_deletion_checks_events_that_only_other_regions_retain() {
     let (_ap, mut eu, us) = (nodes.pop().unwrap(), nodes.pop().unwrap(), nodes.pop().unwrap());
     let large_retention = v1::RegionRetention { retention_ms: None, retention_bytes: Some(1 << 30) };
     let region_retention = [("eu".to_owned(), large_retention)].into();
-    let settings = Some(v1::StreamSettings { retention_bytes: Some(1), region_retention, ..stream_settings(1) });
+    let settings =
+        Some(v1::StreamSettings { retention_bytes: Some(1), region_retention, ..stream_settings(1) });
     let request = v1::CreateStreamRequest { stream: Some(stream_ref("orders")), settings, timeout_ms: 0 };
     us.streams().create_stream(request).await.unwrap();
-    schemas(&us).register_schema(register_request("orders-value", SchemaFormat::Json, ORDER_SCHEMA)).await.unwrap();
+    schemas(&us)
+        .register_schema(register_request("orders-value", SchemaFormat::Json, ORDER_SCHEMA))
+        .await
+        .unwrap();
     us.publish_values("orders", 0, &[VALID, "x", "y"]).await;
     wait_for_offset_range(&eu, "orders", 0, 3).await;
     wait_for_offset_range(&us, "orders", 2, 3).await;
     delete_subject(&us, false, false).await.unwrap();
-    let error = assert_reason(delete_subject(&us, true, false).await, Reason::CatalogRefused, "retained in eu");
+    let error =
+        assert_reason(delete_subject(&us, true, false).await, Reason::CatalogRefused, "retained in eu");
     assert!(error.message.contains("offset 0"), "{error}");
     stop(&mut eu).await;
-    let error = assert_reason(delete_subject(&us, true, false).await, Reason::CatalogRefused, "eu is stopped");
-    assert!(error.message.contains("region eu is unreachable") && error.message.contains("--force"), "{error}");
+    let error =
+        assert_reason(delete_subject(&us, true, false).await, Reason::CatalogRefused, "eu is stopped");
+    assert!(
+        error.message.contains("region eu is unreachable") && error.message.contains("--force"),
+        "{error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -342,13 +396,93 @@ async fn clients_have_principals_and_hidden_streams_stay_hidden() {
     publisher.send(meridian_sdk::Event::new(VALID)).await.unwrap().await.unwrap();
 
     let request = v1::ListStreamClientsRequest { stream: Some(stream_ref("payroll")) };
-    let response = schemas(&node).list_stream_clients(with_api_key(request.clone(), &owner_key)).await.unwrap();
+    let response =
+        schemas(&node).list_stream_clients(with_api_key(request.clone(), &owner_key)).await.unwrap();
     assert_eq!(response.into_inner().clients[0].principal, "service:payroll");
     let result = schemas(&node).list_stream_clients(with_api_key(request, &shop_key)).await;
     assert_reason(result.map_err(api_error), Reason::PermissionDenied, "another team's stream");
 
-    schemas(&node).delete_schema_versions(with_api_key(delete_request(false, false), &shop_key)).await.unwrap();
-    let result = schemas(&node).delete_schema_versions(with_api_key(delete_request(true, false), &shop_key)).await;
+    schemas(&node)
+        .delete_schema_versions(with_api_key(delete_request(false, false), &shop_key))
+        .await
+        .unwrap();
+    let result =
+        schemas(&node).delete_schema_versions(with_api_key(delete_request(true, false), &shop_key)).await;
     let error = assert_reason(result.map_err(api_error), Reason::CatalogRefused, "used in another stream");
     assert!(!error.message.contains("payroll"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn decoding_limits_payload_count_and_response_size() {
+    let node = TestNode::start().await;
+    node.create_stream("orders", 1).await;
+    schemas(&node)
+        .register_schema(register_request("orders-value", SchemaFormat::Avro, r#""string""#))
+        .await
+        .unwrap();
+    let decode = async |payloads: Vec<Bytes>| {
+        let payloads =
+            payloads.into_iter().map(|data| v1::EncodedPayload { data, ..Default::default() }).collect();
+        let request = v1::DecodePayloadsRequest { stream: Some(stream_ref("orders")), payloads };
+        let response = schemas(&node).decode_payloads(request).await;
+        response.map(|response| response.into_inner().payloads).map_err(api_error)
+    };
+    let empty = Bytes::from_static(&[0, 0, 0, 0, 1, 0]);
+    assert!(decode(vec![empty.clone(); 1000]).await.unwrap().iter().all(|decoded| decoded.json == r#""""#));
+    assert_reason(decode(vec![empty.clone(); 1001]).await, Reason::InvalidArgument, "too many payloads");
+
+    // A string of 100,000 control characters, each of which takes six bytes in JSON.
+    let large = Bytes::from([vec![0, 0, 0, 0, 1, 0xC0, 0x9A, 0x0C], vec![1; 100_000]].concat());
+    let decoded = decode([vec![large; 8], vec![empty]].concat()).await.unwrap();
+    assert!(decoded[..5].iter().all(|decoded| decoded.json.len() == 600_002));
+    assert!(decoded[5..8].iter().all(|decoded| decoded.error.contains("limited to 3 MiB")));
+    assert_eq!(decoded[8].json, r#""""#);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn schema_is_deleted_permanently_after_retention_removed_its_events() {
+    let node = TestNode::start_with(enable_fast_retention).await;
+    let settings = Some(v1::StreamSettings { retention_bytes: Some(1), ..stream_settings(1) });
+    let request = v1::CreateStreamRequest { stream: Some(stream_ref("orders")), settings, timeout_ms: 0 };
+    node.streams().create_stream(request).await.unwrap();
+    schemas(&node)
+        .register_schema(register_request("orders-value", SchemaFormat::Json, ORDER_SCHEMA))
+        .await
+        .unwrap();
+    delete_subject(&node, false, false).await.unwrap();
+    let keyed = v1::Event { key: Some(VALID.into()), ..event_with_value("x") };
+    node.publish(publish_request("orders", vec![keyed])).await.unwrap();
+    let error = assert_reason(delete_subject(&node, true, false).await, Reason::CatalogRefused, "a key");
+    assert!(error.message.contains("the key at offset 0"), "{error}");
+    node.publish_values("orders", 0, &["x", "y"]).await;
+    wait_for_offset_range(&node, "orders", 2, 3).await;
+    delete_subject(&node, true, false).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn permanent_deletion_tells_contexts_apart_and_finds_guids() {
+    let node = TestNode::start().await;
+    create_orders(&node).await;
+    node.publish_values("orders", 0, &[VALID]).await;
+    let register = async |subject: &str| {
+        let request = register_request(subject, SchemaFormat::Json, "{}");
+        schemas(&node).register_schema(request).await.unwrap().into_inner().version.unwrap()
+    };
+    let delete = async |subject: &str| {
+        let request = |permanent| v1::DeleteSchemaVersionsRequest {
+            subject: subject.to_owned(),
+            ..delete_request(permanent, false)
+        };
+        schemas(&node).delete_schema_versions(request(false)).await.unwrap();
+        schemas(&node).delete_schema_versions(request(true)).await.map_err(api_error)
+    };
+    assert_eq!(register(":.staging:orders-value").await.id, 1);
+    delete(":.staging:orders-value").await.unwrap();
+
+    let guid = u128::from_str_radix(&register("other").await.guid.replace('-', ""), 16).unwrap();
+    let mut builder = BatchBuilder::new(Codec::None);
+    builder.push(&event([&[1][..], &guid.to_be_bytes()[..], &b"{}"[..]].concat())).unwrap();
+    publish(&node, builder.build().unwrap()).await.unwrap();
+    let error = assert_reason(delete("other").await, Reason::CatalogRefused, "a GUID");
+    assert!(error.message.contains("the value at offset 1"), "{error}");
 }

@@ -550,3 +550,26 @@ async fn skips_trimmed_jobs_and_reset_counts_redriven() {
     };
     assert_eq!(group_client(&node).reset_group(reset_request).await.unwrap().into_inner().skipped, 1);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn contract_applies_to_neither_dead_letters_nor_redriven_events() {
+    let node = TestNode::start().await;
+    node.create_stream("jobs", 1).await;
+    node.create_stream("jobs.billing.dead", 1).await;
+    node.publish_values("jobs", 0, &["no schema id"]).await;
+    let mut schemas = v1::schema_service_client::SchemaServiceClient::new(node.channel.clone());
+    for stream in ["jobs", "jobs.billing.dead"] {
+        let contract =
+            v1::StreamContract { value_enforcement: v1::SchemaEnforcement::Id.into(), ..Default::default() };
+        let request =
+            v1::PutStreamContractRequest { stream: Some(stream_ref(stream)), contract: Some(contract) };
+        schemas.put_stream_contract(request).await.unwrap();
+        let result = node.publish_batch(batch_request(stream, 0, batch_of(&["no schema id"], None))).await;
+        assert_reason(result, Reason::BadBatch, stream);
+    }
+    let job = receive_one(&node, receive_request("a")).await;
+    settle_event(queue_client(&node), &job, Outcome::Reject("unreadable".into())).await.unwrap();
+    wait_until("the dead letter is redriven", async || redrive_dead_letters(&node, "").await == (1, 0)).await;
+    assert_eq!(node.end_offset("jobs.billing.dead", 0).await, 1);
+    assert_eq!(leased_value(&receive_one(&node, receive_request("a")).await), b"no schema id");
+}

@@ -23,8 +23,9 @@ mod random_tests;
 #[cfg(test)]
 mod tests;
 
+use jsonschema::error::ValidationErrorKind;
 use jsonschema::json::JsonText;
-use jsonschema::{Draft, Registry, Validator};
+use jsonschema::{Draft, Registry, ValidationError, Validator};
 use serde_json::Value;
 
 use self::graph::Graph;
@@ -109,10 +110,22 @@ fn compile(
         options = options.without_content_encoding_support(encoding);
     }
     options.build(document).map_err(|error| {
+        let error = innermost_cause(&error);
         SchemaError(format!(
             "invalid JSON Schema at #{}: {}",
             text::excerpt(error.instance_path().as_str()),
             text::excerpt(&error.masked_with(text::excerpt(&error.instance().to_string())).to_string())
         ))
     })
+}
+
+/// Replaces a meta-schema's "matches no alternative" with the error of the alternative that got furthest.
+fn innermost_cause<'e>(mut error: &'e ValidationError<'static>) -> &'e ValidationError<'static> {
+    while let ValidationErrorKind::AnyOf { context } = error.kind()
+        && let Some(cause) =
+            context.iter().flatten().rev().max_by_key(|cause| cause.instance_path().as_str().len())
+    {
+        error = cause;
+    }
+    error
 }

@@ -98,6 +98,8 @@ fn rejection_reason(source: &str) -> &'static str {
         "look-ahead and look-behind cannot be matched in linear time; combine simpler patterns with allOf and not"
     } else if source.as_bytes().windows(2).any(|pair| matches!(pair, [b'\\', b'1'..=b'9' | b'k'])) {
         "backreferences cannot be matched in linear time; remove them"
+    } else if [r"\w-", r"\d-", r"\s-"].iter().any(|range| source.contains(range)) {
+        r"it is invalid or too large; in a character class, write a hyphen after \w, \d or \s as \-"
     } else {
         "it is not a valid regular expression, or it is too large; use maxLength instead of large repetition counts"
     }

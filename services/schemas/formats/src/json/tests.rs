@@ -91,6 +91,7 @@ fn refuses_invalid_and_unsupported_schemas() {
         (r#"{"type": "#, "not valid JSON"),
         (r#""string""#, "must be an object or a boolean"),
         (r#"{"properties": {"a": {"type": "text"}}}"#, "at #/properties/a/type"),
+        (r#"{"items": {"type": "text"}}"#, r#"at #/items/type: "text" is not one of "array""#),
         (r#"{"required": "a"}"#, "at #/required"),
         (r#"{"multipleOf": 0}"#, "at #/multipleOf"),
         (r#"{"$schema": "https://example.com/meta"}"#, "unsupported $schema"),
@@ -99,6 +100,7 @@ fn refuses_invalid_and_unsupported_schemas() {
         (r#"{"pattern": "^(?!a)b"}"#, "look-ahead"),
         (r#"{"patternProperties": {"(?<=a)b": {}}}"#, "look-behind"),
         (r#"{"pattern": "(a)\\1"}"#, "backreferences"),
+        (r#"{"pattern": "[\\w-.]"}"#, "write a hyphen"),
         (r#"{"pattern": "(a"}"#, "not a valid regular expression"),
         (r#"{"pattern": "x((ab{1000}){1000}c){1000}y"}"#, "too large"),
     ] {

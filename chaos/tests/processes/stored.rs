@@ -488,3 +488,18 @@ fn data_with_changed_regions_opens() {
     let output = cluster.run_cli(&["consume", "private", "--until-latest", "--region", "us"]);
     let _ = output.failed_with(&["PLACEMENT_REFUSED"]);
 }
+
+/// Opens the archive of `tests/stored/pack-schemas.sh`. Its recorded commands cover schemas, their settings, contracts
+/// and decoded events.
+#[test]
+fn data_with_schemas_opens() {
+    let cluster = open_cluster_from_release("level-13-schemas");
+    check_recorded_commands(&cluster);
+    let file = cluster.path("next.avsc");
+    std::fs::write(&file, r#""long""#).expect("the folder is writable");
+    let file = file.to_str().expect("a path in UTF-8");
+    let _ = cluster.run_cli(&["schema", "register", "next", file]).assert_success();
+    let _ = cluster.run_cli(&["schema", "get", "--id", "7"]).assert_success();
+    let _ = cluster.run_cli(&["schema", "get", "--id", "6"]).failed_with(&["schema 6"]);
+    let _ = cluster.run_cli(&["publish", "orders", "--text", "--file", file]).failed_with(&["BAD_BATCH"]);
+}

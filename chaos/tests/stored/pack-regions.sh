@@ -12,27 +12,12 @@
 #
 # Nothing that is recorded may depend on the date on which the archive is opened, or on the nodes' ports.
 set -euo pipefail
-release=$(realpath "$1")
-archive=$(realpath "$(dirname "$0")")/$2-regions.tar.gz
-folder=$(mktemp -d)
-data=$folder/data
-export MERIDIAN_CLUSTER=$data/cluster.json
-dev=''
-trap '[[ -z "$dev" ]] || kill "$dev" || true; wait || true; rm -rf "$folder"' EXIT
-
-meridian() {
-    "$release" "$@"
-}
+# shellcheck source=chaos/tests/stored/pack-common.sh
+source "$(dirname "$0")/pack-common.sh" "$1" "$2-regions"
 
 # Publishes 10 events to STREAM in REGION. Further arguments are options of `meridian publish`.
 publish() {
     seq -f "$1 from $2 %g" 10 | meridian publish "$1" --text --region "$2" "${@:3}"
-}
-
-# Records a command in answers.ndjson. The jq FILTER removes the fields that change with time.
-record() {
-    meridian "${@:2}" --json |
-        jq -cs "{arguments: \$ARGS.positional, code: 0, output: map($1)}" --args -- "${@:2}" --json >>"$data/answers.ndjson"
 }
 
 # Edits dev.json with a jq filter.
@@ -41,13 +26,7 @@ edit_dev_config() {
     mv "$folder/dev.json" "$data/"
 }
 
-"$release" dev --processes --data "$data" --base-port 35000 --regions us,eu,ap --wan us-eu=1ms,us-ap=1ms,eu-ap=1ms >"$folder/log" 2>&1 &
-dev=$!
-until grep -q '^cluster: ' "$folder/log"; do
-    kill -0 "$dev" || { cat "$folder/log" >&2; exit 1; }
-    sleep 0.1
-done
-
+start
 meridian billing start --yes
 meridian rate-card apply list - <<'CARD'
 currency = "EUR"
@@ -114,9 +93,7 @@ record . invoice replay INV-000001
 # The catalog keeps the nodes' ports, so they must be outside the range of the tests' nodes.
 jq -e 'all(.nodes[]; .client_port >= 35000 and .client_port < 35005)' "$data/dev.json" >/dev/null ||
     { echo 'dev add-region fell back to other ports: free 35003 to 35304, and try again' >&2; exit 1; }
-kill "$dev"
-wait "$dev" || true
-dev=''
+stop
 
 # The witness stays in the catalog, but `meridian dev` must not start it: on other ports, it would never become ready.
 edit_dev_config '(.regions[] | select(.witness)).removed = true'
@@ -125,9 +102,4 @@ for config in "$data"/*/node.toml; do
     printf '\n[storage]\n' >>"$config"
 done
 
-# Logs are left out. Most of a volume is zeros, which take no space in a sparse archive.
-rm "$data"/*/log
-find "$data" \( -name LOG -o -name 'LOG.old.*' \) -delete
-cp -r --sparse=always "$data" "$folder/packed"
-tar -C "$folder/packed" --sparse --sort=name --owner=0 --group=0 --mtime='2000-01-01' -c . | gzip -9n >"$archive"
-ls -l "$archive"
+pack

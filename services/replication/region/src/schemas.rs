@@ -208,6 +208,17 @@ mod tests {
     }
 
     #[test]
+    fn opens_file_of_format_1() {
+        let node = TestNode::new(SchemaStore::default());
+        let version = b"\x08\x01\x12J\x08\x01\x12\x0corders-value\x18\x01\x20\x05";
+        let schema = b"\x2a\x32\x08\x01\x12\x08\"string\"\x2a\x10";
+        *node.file.lock() =
+            [&version[..], schema, &[7; 16], b"\x32\x10", &[9; 16], b"\x38\x01\x40\x01"].concat();
+        let copies = node.start();
+        assert!(copies.revision() == 1 && has_schema(&copies, 5));
+    }
+
+    #[test]
     fn splits_a_large_backlog_into_bounded_messages() {
         let source = TestNode::new(store_with(9, 600_000)).start();
         let updates = source.updates_after(0);

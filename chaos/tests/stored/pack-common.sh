@@ -1,0 +1,44 @@
+# shellcheck shell=bash
+# Shared by pack-regions.sh and pack-schemas.sh. Arguments: the `meridian` binary, and the name of the archive.
+release=$(realpath "$1")
+archive=$(realpath "$(dirname "$0")")/$2.tar.gz
+folder=$(mktemp -d)
+data=$folder/data
+export MERIDIAN_CLUSTER=$data/cluster.json
+dev=''
+trap '[[ -z "$dev" ]] || kill "$dev" || true; wait || true; rm -rf "$folder"' EXIT
+
+meridian() {
+    "$release" "$@"
+}
+
+# Records a command in answers.ndjson. The jq FILTER removes the fields that change with time.
+record() {
+    meridian "${@:2}" --json |
+        jq -cs "{arguments: \$ARGS.positional, code: 0, output: map($1)}" --args -- "${@:2}" --json >>"$data/answers.ndjson"
+}
+
+# Starts the regions us, eu and ap.
+start() {
+    "$release" dev --processes --data "$data" --base-port 35000 --regions us,eu,ap --wan us-eu=1ms,us-ap=1ms,eu-ap=1ms >"$folder/log" 2>&1 &
+    dev=$!
+    until grep -q '^cluster: ' "$folder/log"; do
+        kill -0 "$dev" || { cat "$folder/log" >&2; exit 1; }
+        sleep 0.1
+    done
+}
+
+stop() {
+    kill "$dev"
+    wait "$dev" || true
+    dev=''
+}
+
+# Writes the archive. Logs are left out. Most of a volume is zeros, which take no space in a sparse archive.
+pack() {
+    rm "$data"/*/log
+    find "$data" \( -name LOG -o -name 'LOG.old.*' \) -delete
+    cp -r --sparse=always "$data" "$folder/packed"
+    tar -C "$folder/packed" --sparse --sort=name --owner=0 --group=0 --mtime='2000-01-01' -c . | gzip -9n >"$archive"
+    ls -l "$archive"
+}

@@ -47,7 +47,13 @@ pub async fn measure(scale: f64, selected_names: &[String], dir: PathBuf) -> Res
         let (bench, scale) = (figures.bench_runner(), figures.scale);
         let new_figures: Vec<Figure> = match name {
             "validate" => formats.iter().map(|orders| measure_validation(orders, scale)).collect(),
-            "mirror" => Box::pin(measure_mirror(&bench, &formats, scale)).await?,
+            "mirror" => {
+                let mut ratios = Vec::new();
+                for orders in &formats {
+                    ratios.push(Box::pin(measure_mirror(&bench, orders, scale)).await?);
+                }
+                ratios
+            }
             _ => vec![Box::pin(measure_memory(&bench, scale)).await?],
         };
         figures.add(new_figures);
@@ -76,34 +82,31 @@ fn measure_validation(orders: &Orders, scale: WorkloadScale) -> Figure {
     }
 }
 
-/// Each turn measures the three formats and the baseline, and starts with another one so that drift affects all equally.
+/// Compares the rates with and without validation. Each format has its own baseline, because they compress differently.
 async fn measure_mirror(
     bench: &BenchRunner<'_>,
-    formats: &[Orders; 3],
+    orders: &Orders,
     scale: WorkloadScale,
-) -> Result<Vec<Figure>, BenchError> {
-    // Without validation, the format makes no difference.
-    let cases = [(&formats[0], false), (&formats[0], true), (&formats[1], true), (&formats[2], true)];
-    let mut turns = Vec::new();
-    for turn in 0..scale.scale_count(MIRROR_TURNS) as usize {
-        let mut rates = [0.0; 4];
-        for case in (0..cases.len()).map(|position| (turn + position) % cases.len()) {
-            let (orders, validates) = cases[case];
-            rates[case] = Box::pin(measure_mirrored_rate(bench, orders, validates)).await?;
+) -> Result<Figure, BenchError> {
+    let (format, mut turns) = (orders.schema.format(), Vec::new());
+    for turn in 0..scale.scale_count(MIRROR_TURNS) {
+        let mut rates = [0.0; 2];
+        // The order alternates, so that drift affects both equally.
+        for validates in [turn % 2 == 1, turn % 2 == 0] {
+            rates[usize::from(validates)] = Box::pin(measure_mirrored_rate(bench, orders, validates)).await?;
         }
-        eprintln!("  events/s without validation, and with Avro, Protobuf and JSON: {rates:.0?}");
+        eprintln!("  {format}, events/s without and with validation: {rates:.0?}");
         turns.push(rates);
     }
     let median_of =
-        |value: &dyn Fn(&[f64; 4]) -> f64| median(turns.iter().map(value).collect()).unwrap_or(f64::NAN);
-    let figures = (1..cases.len()).map(|case| Figure {
-        label: format!("mirrored events/s with and without validation, {}", cases[case].0.schema.format()),
-        measured_text: format_count(median_of(&|rates| rates[case]) as u64),
-        baseline_text: format_count(median_of(&|rates| rates[0]) as u64),
-        checked_value: median_of(&|rates| rates[case] / rates[0]),
+        |value: fn(&[f64; 2]) -> f64| median(turns.iter().map(value).collect()).unwrap_or(f64::NAN);
+    Ok(Figure {
+        label: format!("mirrored events/s with and without validation, {format}"),
+        measured_text: format_count(median_of(|rates| rates[1]) as u64),
+        baseline_text: format_count(median_of(|rates| rates[0]) as u64),
+        checked_value: median_of(|rates| rates[1] / rates[0]),
         target_bound: Some(TargetBound::AtLeast(0.7)),
-    });
-    Ok(figures.collect())
+    })
 }
 
 /// Runs the load of `mirror-batched` on a new cluster, and returns the events per second.

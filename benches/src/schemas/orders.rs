@@ -4,6 +4,7 @@ use bytes::Bytes;
 use meridian_schema::framing::with_id_prefix;
 use meridian_schema::{Format, Schema};
 use meridian_sdk::v1::{SchemaDefinition, SchemaFormat};
+use rand::distr::{Alphanumeric, SampleString as _};
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
@@ -51,6 +52,7 @@ fn generate_format(format: Format, api_format: SchemaFormat, text: &str) -> Resu
 /// Encodes an order with as many items as fit in [`VALUE_BYTES`], and a note that fills the rest.
 fn random_order(schema: &Schema, rng: &mut StdRng) -> Result<Vec<u8>, BenchError> {
     let (id, customer) = (rng.random::<u128>(), rng.random_range(1..10_000_000_u32));
+    let note = Alphanumeric.sample_string(rng, VALUE_BYTES);
     let encode = |items: &[Value], note_bytes: usize| {
         let order = json!({
             "id": format!("{id:032x}"),
@@ -58,7 +60,7 @@ fn random_order(schema: &Schema, rng: &mut StdRng) -> Result<Vec<u8>, BenchError
             "status": "PAID",
             "customer": {"id": customer, "email": format!("user{customer}@example.com"), "is_business": true},
             "items": items,
-            "note": "n".repeat(note_bytes),
+            "note": &note[..note_bytes],
         });
         match schema.encode_json(&order.to_string(), None) {
             Ok(body) => Ok(with_id_prefix(SCHEMA_ID, &body)),
@@ -67,9 +69,10 @@ fn random_order(schema: &Schema, rng: &mut StdRng) -> Result<Vec<u8>, BenchError
     };
     let mut items = Vec::new();
     while encode(&items, 0)?.len() <= VALUE_BYTES {
+        let title_bytes = rng.random_range(20..60_usize);
         items.push(json!({
             "sku": format!("SKU-{:08}", rng.random_range(0..100_000_000_u32)),
-            "title": "t".repeat(rng.random_range(20..60_usize)),
+            "title": Alphanumeric.sample_string(rng, title_bytes),
             "quantity": rng.random_range(1..200_u32),
             "price": f64::from(rng.random_range(1..100_000_u32)) / 100.0,
         }));

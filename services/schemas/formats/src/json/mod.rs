@@ -111,11 +111,14 @@ fn compile(
     }
     options.build(document).map_err(|error| {
         let error = innermost_cause(&error);
-        SchemaError(format!(
-            "invalid JSON Schema at #{}: {}",
-            text::excerpt(error.instance_path().as_str()),
-            text::excerpt(&error.masked_with(text::excerpt(&error.instance().to_string())).to_string())
-        ))
+        let value = text::excerpt(&error.instance().to_string());
+        let reason = match error.kind() {
+            // The library's message lists only the first two options.
+            ValidationErrorKind::Enum { options } => format!("{value} is not one of {options}"),
+            _ => text::excerpt(&error.masked_with(value).to_string()),
+        };
+        let path = text::excerpt(error.instance_path().as_str());
+        SchemaError(format!("invalid JSON Schema at #{path}: {reason}"))
     })
 }
 

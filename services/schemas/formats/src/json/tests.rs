@@ -91,7 +91,10 @@ fn refuses_invalid_and_unsupported_schemas() {
         (r#"{"type": "#, "not valid JSON"),
         (r#""string""#, "must be an object or a boolean"),
         (r#"{"properties": {"a": {"type": "text"}}}"#, "at #/properties/a/type"),
-        (r#"{"items": {"type": "text"}}"#, r#"at #/items/type: "text" is not one of "array""#),
+        (
+            r#"{"items": {"type": "text"}}"#,
+            r#"at #/items/type: "text" is not one of ["array","boolean","integer""#,
+        ),
         (r#"{"required": "a"}"#, "at #/required"),
         (r#"{"multipleOf": 0}"#, "at #/multipleOf"),
         (r#"{"$schema": "https://example.com/meta"}"#, "unsupported $schema"),

@@ -187,8 +187,20 @@ fn parse(text: &str) -> Result<FileDescriptorProto, String> {
     limits::check_text(text)?;
     // Only the `Debug` form of the error has its position, as in `line:3:7: expected …`.
     let file = protox::file::File::from_source("line", text)
-        .map_err(|error| format!("{error:?}").replacen("line:", "line ", 1))?;
+        .map_err(|error| format!("{error:?}").replacen("line:", "line ", 1))
+        .map_err(|message| match unexpected_character(text) {
+            Some(character) if message.ends_with("invalid token") => {
+                format!("{message}; remove the character U+{:04X}", u32::from(character))
+            }
+            _ => message,
+        })?;
     Ok(file.into())
+}
+
+/// Returns the first control or non-ASCII character outside comments and strings. An editor may not show it.
+fn unexpected_character(text: &str) -> Option<char> {
+    let token = limits::tokens(text.as_bytes()).find(|token| !token[0].is_ascii_graphic())?;
+    text.get(token.as_ptr().addr() - text.as_ptr().addr()..)?.chars().next()
 }
 
 fn describe_link_error(error: &DescriptorError, locations: &SourceCodeInfo) -> String {

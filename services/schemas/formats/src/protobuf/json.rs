@@ -23,7 +23,9 @@ pub(super) fn encode(descriptor: &MessageDescriptor, json: &str) -> Result<Vec<u
     let message = DynamicMessage::deserialize(descriptor.clone(), &mut deserializer)
         .and_then(|message| deserializer.end().map(|()| message))
         .map_err(|error| {
-            Violation::new(format!("expected JSON for message {}: {error}", descriptor.full_name()))
+            // Callers name the line of their own input, so a value on one line needs only the column.
+            let reason = error.to_string().replace(" at line 1 column ", " at column ");
+            Violation::new(format!("expected JSON for message {}: {reason}", descriptor.full_name()))
         })?;
     Ok(message.encode_to_vec())
 }

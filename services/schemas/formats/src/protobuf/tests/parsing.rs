@@ -206,6 +206,7 @@ fn errors_name_the_place_and_the_fault() {
     assert!(error("\nmessage M { int32 a = ; }").starts_with("line 2:23: expected an integer"));
     assert_eq!(error("\nmessage M { Missing a = 1; }"), "line 2:13: name 'Missing' is not defined");
     assert!(error("import 'Cargo.toml';").starts_with("import \"Cargo.toml\" is not found"));
+    assert!(error("/* é */ message\u{a0}M {}").ends_with("invalid token; remove the character U+00A0"));
     assert!(error("import 'default';").contains("cyclic"));
     let cycle = [("a.proto", "import 'b.proto';"), ("b.proto", "import 'a.proto';")];
     let cyclic = try_parse("import 'a.proto';", &cycle).unwrap_err().0;

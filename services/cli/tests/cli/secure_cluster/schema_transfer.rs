@@ -122,8 +122,11 @@ fn import_copies_a_registry_and_follows_new_versions() {
     user.run_ok(&format!("tenant create shop {NEW}"));
     user.run_ok(&format!("schema register other text.avsc --tenant shop {NEW}"));
     let error = user.run_err(&import("--command-config good --tenant shop --until-caught-up"));
-    assert!(error.contains("id 1") && error.contains("--tenant"), "{error}");
+    assert!(error.contains("uses id 1 for a different schema") && error.contains("--tenant"), "{error}");
     assert!(!user.run_ok(&format!("stream list --tenant shop {NEW}")).contains("orders"));
+
+    let error = user.run_err(&import("--command-config good --dry-run --exclude-subjects shop/.*"));
+    assert!(error.contains("references the excluded subject"), "{error}");
 
     let planned_count = |arguments: &str| {
         let plan = user.run_ok(&import(&format!("--command-config good --dry-run{arguments}")));

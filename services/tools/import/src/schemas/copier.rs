@@ -72,7 +72,7 @@ impl SchemaCopier {
             match self.copy(&[]).await {
                 Ok(()) => {}
                 Err(ImportError::Unreachable(reason)) => {
-                    self.warnings.lock().push(format!("{reason}; retrying"))
+                    self.warnings.lock().push(format!("{reason}; retrying"));
                 }
                 Err(error) => return error,
             }
@@ -156,14 +156,28 @@ impl SchemaCopier {
         };
         let existing = self.client.admin().list_schema_versions(request).await?;
         let Transfer { additions, mismatches } = Transfer::plan(source, &existing);
-        self.import(&mismatches, "Import into a tenant that has no schemas, with --tenant").await?;
+        // Only the node can tell whether two texts are spellings of the same schema.
+        if self.try_import(&mismatches).await?.is_some() {
+            for version in &mismatches {
+                if self.try_import(std::slice::from_ref(version)).await?.is_some() {
+                    return Err(ImportError::Input(format!(
+                        "cannot copy the schema registry: Meridian already uses id {} for a different schema, version \
+                         {} of subject {:?}. Delete that version permanently, or import into another tenant with \
+                         --tenant",
+                        version.id, version.version, version.subject
+                    )));
+                }
+            }
+        }
         Ok(additions)
     }
 
     async fn copy_versions(&self, snapshot: &Snapshot) -> Result<(), ImportError> {
         let source: Vec<v1::SchemaVersion> = snapshot.versions.values().cloned().collect();
         let missing = self.find_missing(&source).await?;
-        self.import(&missing, "To skip a subject, add --exclude-subjects").await?;
+        if let Some(reason) = self.try_import(&missing).await? {
+            return Err(ImportError::Input(format!("{reason}. To skip a subject, add --exclude-subjects")));
+        }
         self.ids.lock().set_copied(&source);
         let mut warnings = self.warnings.lock();
         if !missing.is_empty() {
@@ -180,20 +194,16 @@ impl SchemaCopier {
         Ok(())
     }
 
-    async fn import(&self, versions: &[v1::SchemaVersion], remedy: &str) -> Result<(), ImportError> {
+    /// Imports `versions`. If the registry rejects one, stops and returns the reason.
+    async fn try_import(&self, versions: &[v1::SchemaVersion]) -> Result<Option<String>, ImportError> {
         let admin = self.client.admin();
         for versions in import_batches(versions) {
-            let result =
-                admin.import_schemas(v1::ImportSchemasRequest { versions, ..Default::default() }).await;
-            result.map_err(|error| match &error {
-                SdkError::Refused(refusal) if error.registry_code().is_some() => ImportError::Input(format!(
-                    "cannot copy the schema registry: {}. {remedy}",
-                    refusal.message
-                )),
-                _ => error.into(),
-            })?;
+            let request = v1::ImportSchemasRequest { versions, ..Default::default() };
+            if let Err(error) = admin.import_schemas(request).await {
+                return rejection_reason(error).map(Some);
+            }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Copies the settings that are not set in Meridian.
@@ -215,7 +225,12 @@ impl SchemaCopier {
                     settings: Some(settings),
                     ..Default::default()
                 };
-                admin.update_schema_settings(request).await?;
+                if let Err(error) = admin.update_schema_settings(request).await {
+                    let reason = rejection_reason(error)?;
+                    self.warnings
+                        .lock()
+                        .push(format!("skipped the settings of {}: {reason}", describe_level(level)));
+                }
             }
             for name in &config.unsupported {
                 self.warnings
@@ -224,6 +239,14 @@ impl SchemaCopier {
             }
         }
         Ok(())
+    }
+}
+
+/// Returns the message of a rejection by the registry, and fails for any other error.
+fn rejection_reason(error: SdkError) -> Result<String, ImportError> {
+    match &error {
+        SdkError::Refused(refusal) if error.registry_code().is_some() => Ok(refusal.message.clone()),
+        _ => Err(error.into()),
     }
 }
 

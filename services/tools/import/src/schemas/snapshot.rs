@@ -62,6 +62,17 @@ impl Snapshot {
     /// Lists the registry, and downloads the versions and settings that this snapshot does not have.
     pub async fn refreshed(&self, registry: &RegistryClient) -> Result<Self, ImportError> {
         let next = self.scan(registry).await?;
+        for version in next.versions.values() {
+            let mut targets = referenced_versions(version).into_iter().map(|(subject, _)| subject);
+            if let Some(target) =
+                targets.find(|target| matches_any(&registry.settings.excluded_subjects, target))
+            {
+                return Err(ImportError::Input(format!(
+                    "subject {:?} references the excluded subject {target:?}: exclude both or neither",
+                    version.subject
+                )));
+            }
+        }
         // A scan is not atomic, so it can find a new version but miss the version that it references.
         let is_complete =
             next.versions.values().flat_map(referenced_versions).all(|key| next.versions.contains_key(&key));

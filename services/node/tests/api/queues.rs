@@ -573,3 +573,21 @@ async fn contract_applies_to_neither_dead_letters_nor_redriven_events() {
     assert_eq!(node.end_offset("jobs.billing.dead", 0).await, 1);
     assert_eq!(leased_value(&receive_one(&node, receive_request("a")).await), b"no schema id");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dead_letter_stream_inherits_the_schema_context() {
+    let node = TestNode::start().await;
+    node.create_stream("jobs", 1).await;
+    node.publish_values("jobs", 0, &["job"]).await;
+    let mut schemas = v1::schema_service_client::SchemaServiceClient::new(node.channel.clone());
+    let subjects = v1::StreamContract { value_subject: ":.staging:jobs-value".into(), ..Default::default() };
+    let contract =
+        v1::StreamContract { value_enforcement: v1::SchemaEnforcement::Id.into(), ..subjects.clone() };
+    let request = v1::PutStreamContractRequest { stream: Some(stream_ref("jobs")), contract: Some(contract) };
+    schemas.put_stream_contract(request).await.unwrap();
+    let job = receive_one(&node, receive_request("a")).await;
+    settle_event(queue_client(&node), &job, Outcome::Reject("unreadable".into())).await.unwrap();
+    wait_until("the dead letter is redriven", async || redrive_dead_letters(&node, "").await == (1, 0)).await;
+    let request = v1::GetStreamContractRequest { stream: Some(stream_ref("jobs.billing.dead")) };
+    assert_eq!(schemas.get_stream_contract(request).await.unwrap().into_inner().contract, Some(subjects));
+}

@@ -228,12 +228,32 @@ impl QueueHandle {
         // The queue outlives the call that loaded it, so that call's deadline does not apply.
         let manager = self.manager.with_gateway(self.manager.gateway().clone().with_deadline(None));
         match manager.gateway().commit_change(change).await? {
-            Outcome::StreamCreated { stream, .. } => Ok(stream),
+            Outcome::StreamCreated { stream, created } => {
+                if let Some(change) = self.inherit_subjects(&stream).filter(|_| created) {
+                    Box::pin(manager.gateway().commit_change(change)).await?;
+                }
+                Ok(stream)
+            }
             other => {
                 let message = format!("unexpected response from the catalog: {other:?}");
                 Err(ApiError::new(Reason::Internal, message))
             }
         }
+    }
+
+    /// Returns the change that gives a dead-letter stream the subjects of the queue's stream, if one of them is in a
+    /// schema context. Readers would otherwise look up the schema ids of dead letters in the default context.
+    fn inherit_subjects(&self, dead_letter_stream: &StreamRow) -> Option<Change> {
+        let catalog = self.manager.catalog().state();
+        let source = catalog.schemas().tenant(self.id.tenant).contract(self.id.stream)?;
+        let (key_subject, value_subject) = (source.key_subject.clone(), source.value_subject.clone());
+        if !key_subject.starts_with(":.") && !value_subject.starts_with(":.") {
+            return None;
+        }
+        let contract = Some(v1::StreamContract { key_subject, value_subject, ..Default::default() });
+        let row = v1::StoredStreamContract { stream_id: dead_letter_stream.id.0, contract };
+        let change = Some(v1::schema_command::Change::PutContract(row));
+        Some(Change::Schemas(Box::new(v1::SchemaCommand { tenant_id: self.id.tenant.0, change })))
     }
 
     /// Returns the streams that contain the queue's dead letters, oldest first. New dead letters go to the last one.

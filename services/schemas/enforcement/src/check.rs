@@ -66,6 +66,7 @@ pub fn check_batch(
 enum Fault<'a> {
     MalformedId(Violation),
     MissingId,
+    EmptySubject,
     UnknownId(SchemaId),
     OtherSubject(SchemaId),
     Deleted(&'a Version),
@@ -122,7 +123,7 @@ impl<'a> PartCheck<'a> {
         }
         let (store, version) = match payload.id {
             Some(id) => self.find_version(id)?,
-            None => self.latest_json_version().ok_or(Fault::MissingId)?,
+            None => self.latest_json_version()?,
         };
         let schema = if self.validates_payloads { Some(self.compile(store, version)?) } else { None };
         let result = validate(version, schema.as_deref());
@@ -150,10 +151,12 @@ impl<'a> PartCheck<'a> {
     }
 
     /// Returns the version against which JSON without an id is validated, if such JSON is allowed.
-    fn latest_json_version(&self) -> Option<(&'a TenantSchemas, &'a Version)> {
-        let subject = self.subject.as_ref().filter(|_| self.validates_payloads)?;
+    fn latest_json_version(&self) -> Result<(&'a TenantSchemas, &'a Version), Fault<'a>> {
+        let subject = self.subject.as_ref().ok_or(Fault::MissingId)?;
         let latest = self.schemas.stores().find_map(|store| Some((store, &**store.latest(subject)?)));
-        latest.filter(|(_, version)| version.schema.format == SchemaFormat::Json)
+        let (store, version) = latest.ok_or(Fault::EmptySubject)?;
+        let is_allowed = self.validates_payloads && version.schema.format == SchemaFormat::Json;
+        if is_allowed { Ok((store, version)) } else { Err(Fault::MissingId) }
     }
 
     fn compile(&self, store: &TenantSchemas, version: &'a Version) -> Result<Arc<Schema>, Fault<'a>> {
@@ -191,6 +194,9 @@ impl<'a> PartCheck<'a> {
                 "has no schema id; expected the id of a version of {subject}, as a prefix or in a header. Use a \
                  schema registry serializer"
             ),
+            Fault::EmptySubject => {
+                format!("cannot be checked, because {subject} has no schema; register one")
+            }
             Fault::UnknownId(id) => {
                 format!("uses {}, which is not registered; expected a version of {subject}", describe_id(id))
             }

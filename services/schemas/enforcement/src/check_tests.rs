@@ -151,6 +151,8 @@ fn plain_json_is_validated_against_latest_json_schema() {
         |subject, body| registry.accepts(&contract(SchemaEnforcement::Payload, subject), event(body));
     assert!(accepts("", VALID) && !accepts("", INVALID));
     assert!(!accepts("*", VALID) && !accepts("orders-key", VALID) && !accepts("missing", VALID));
+    let violations = registry.violations(&contract(SchemaEnforcement::Payload, "missing"), &[event(VALID)]);
+    assert!(violations.description.contains("subject missing has no schema"), "{violations:?}");
 }
 
 #[test]

@@ -79,9 +79,7 @@ pub(crate) async fn find<T>(
     let sync_result = sync_schemas(gateway).await;
     find_locally().map_err(|error| match sync_result {
         Ok(()) => ApiError::from(error),
-        Err(cause) => {
-            unavailable_error(format!("{}; try again later. Its own result is: {error}", cause.message))
-        }
+        Err(cause) => unavailable_error(format!("{error}. However, {}; try again later", cause.message)),
     })
 }
 

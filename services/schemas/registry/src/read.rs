@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use meridian_gateway::Gateway;
-use meridian_schema_store::{ErrorCode, SettingsLevel, Subject, TenantSchemas, Version, split_context};
+use meridian_schema_store::{
+    DEFAULT_CONTEXT, ErrorCode, SettingsLevel, Subject, TenantSchemas, Version, split_context,
+};
 use meridian_wire::{ApiError, v1};
 
 use crate::candidate::{Candidate, ParseOptions};
@@ -19,10 +21,12 @@ pub(crate) async fn get_schema(
     let mut response = find(gateway, principal.tenant, |schemas| {
         let schema = match request.guid.as_str() {
             "" => schemas.schema(context, request.id).ok_or_else(|| {
-                format!(
-                    "schema {} not found in context {context:?} of tenant {}",
-                    request.id, principal.tenant_name
-                )
+                let scope = if context == DEFAULT_CONTEXT {
+                    String::new()
+                } else {
+                    format!("context {context:?} of ")
+                };
+                format!("schema {} not found in {scope}tenant {}", request.id, principal.tenant_name)
             }),
             guid => parse_guid(guid)
                 .and_then(|guid| schemas.schema_by_guid(context, &guid))

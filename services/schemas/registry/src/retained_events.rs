@@ -124,9 +124,11 @@ impl Scan<'_> {
             Ok(None) => return Ok(()),
             _ if !self.may_view(&stream) => "a stream that you may not view may still use it".to_owned(),
             Ok(Some(SchemaUse { lane, offset, part, id })) => format!(
-                "stream {name} retains events that use {}, such as the {part} at offset {offset} of partition {}",
+                "stream {name} retains events that use {}, such as the {part} at offset {offset} of partition {}, \
+                 published in region {}",
                 describe_id(id),
-                lane.partition
+                lane.partition,
+                self.catalog.region(lane.origin.region).map_or("?", |region| region.name.as_str())
             ),
             Err(error) => format!("the events of stream {name} cannot be checked: {}", error.message),
         })
@@ -164,7 +166,11 @@ impl Scan<'_> {
         Ok(None)
     }
 
-    async fn local_ranges(&self, stream: &StreamRow, shards: Vec<ShardId>) -> Result<Vec<RetainedRange>, ApiError> {
+    async fn local_ranges(
+        &self,
+        stream: &StreamRow,
+        shards: Vec<ShardId>,
+    ) -> Result<Vec<RetainedRange>, ApiError> {
         let extents = Box::pin(self.gateway.reads().extents(stream.id, shards, None)).await?;
         let ranges = extents.into_iter().map(|extent| RetainedRange {
             node: None,
@@ -194,7 +200,11 @@ impl Scan<'_> {
             };
             for extent in &response.lanes {
                 let lane = Lane::try_from(&extent.lane.unwrap_or_default())?;
-                ranges.push(RetainedRange { node: Some(node), lane, offsets: Offset(extent.start)..Offset(extent.end) });
+                ranges.push(RetainedRange {
+                    node: Some(node),
+                    lane,
+                    offsets: Offset(extent.start)..Offset(extent.end),
+                });
             }
             unserved = &unserved & &unserved_shards(&response.not_here);
             if unserved.is_empty() {
@@ -238,7 +248,13 @@ impl Scan<'_> {
             }
             let (row, removed_ids, lane) = (stream.clone(), self.removed_ids.clone(), range.lane);
             let search = with_schemas_blocking(self.gateway, stream.tenant, move |schemas| {
-                search_batches(&batches, lane, &subjects_of(schemas.catalog, &row), schemas.catalog, &removed_ids)
+                search_batches(
+                    &batches,
+                    lane,
+                    &subjects_of(schemas.catalog, &row),
+                    schemas.catalog,
+                    &removed_ids,
+                )
             });
             if let Some(found) = search.await?? {
                 return Ok(Some(found));
@@ -262,10 +278,17 @@ impl Scan<'_> {
         Ok(Offset(low))
     }
 
-    async fn read(&self, range: &RetainedRange, offset: Offset, max_bytes: usize) -> Result<LaneRead, ApiError> {
+    async fn read(
+        &self,
+        range: &RetainedRange,
+        offset: Offset,
+        max_bytes: usize,
+    ) -> Result<LaneRead, ApiError> {
         let (reads, node, lane) = (self.gateway.reads(), range.node, range.lane);
         let read_batches = || async move {
-            let Some(node) = node else { return Box::pin(read_in_region(reads, lane, offset, max_bytes)).await };
+            let Some(node) = node else {
+                return Box::pin(read_in_region(reads, lane, offset, max_bytes)).await;
+            };
             let result = Box::pin(reads.peers().read_lane(node, lane, offset, max_bytes as u64)).await;
             result.map_err(|_| self.unreachable_error(node))
         };
@@ -344,6 +367,9 @@ mod tests {
         for (start, end) in [(10, 20), (20, 30), (40, 40), (40, 50), (0, 10)] {
             searched.add(Offset(start)..Offset(end));
         }
-        assert_eq!([0, 25, 30, 39, 40].map(|offset| searched.first_unsearched(Offset(offset)).0), [30, 30, 30, 39, 50]);
+        assert_eq!(
+            [0, 25, 30, 39, 40].map(|offset| searched.first_unsearched(Offset(offset)).0),
+            [30, 30, 30, 39, 50]
+        );
     }
 }

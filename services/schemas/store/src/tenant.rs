@@ -118,16 +118,20 @@ impl TenantSchemas {
     ) -> Result<&Arc<Version>, RegistryError> {
         let is_visible = |version: &&Arc<Version>| include_deleted || !version.deleted;
         let Some(latest) = self.versions(subject).rfind(is_visible) else {
-            return Err(ErrorCode::SubjectNotFound.error(format!(
-                "subject {subject} not found; `meridian schema list` shows the existing subjects"
-            )));
+            let hint = if self.versions(subject).next().is_some() {
+                "all its versions are soft-deleted"
+            } else {
+                "`meridian schema list` shows the existing subjects"
+            };
+            return Err(ErrorCode::SubjectNotFound.error(format!("subject {subject} not found; {hint}")));
         };
         if number == 0 {
             return Ok(latest);
         }
         self.version(subject, number).filter(is_visible).ok_or_else(|| {
+            let fault = if self.version(subject, number).is_some() { "is soft-deleted" } else { "not found" };
             ErrorCode::VersionNotFound.error(format!(
-                "version {number} of subject {subject} not found; its latest version is {}",
+                "version {number} of subject {subject} {fault}; its latest version is {}",
                 latest.number
             ))
         })

@@ -56,8 +56,6 @@ pub struct PublishStats {
     acked_through_event: u64,
     acked_after_failure: u64,
     first_failure: Option<(u64, PublishError)>,
-    /// Number of events that failed with the same error as the first.
-    first_error_count: u64,
     failure_notify: Arc<Notify>,
     ack_latency_micros: Histogram<u64>,
     lanes: BTreeMap<Lane, LaneStats>,
@@ -87,7 +85,6 @@ impl PublishStats {
             acked_through_event: 0,
             acked_after_failure: 0,
             first_failure: None,
-            first_error_count: 0,
             failure_notify: Arc::new(Notify::new()),
             ack_latency_micros: new_latency_histogram(),
             lanes: BTreeMap::new(),
@@ -109,7 +106,7 @@ impl PublishStats {
                     Stored::No => self.not_stored_events += 1,
                     Stored::Unknown => self.unconfirmed_events += 1,
                 }
-                self.record_failure(line, error);
+                self.first_failure.get_or_insert((line, error));
                 self.failure_notify.notify_one();
                 return;
             }
@@ -132,22 +129,6 @@ impl PublishStats {
         lane.first_offset = lane.first_offset.min(ack.offset);
         lane.last_offset = lane.last_offset.max(ack.offset);
         lane.events += 1;
-    }
-
-    /// Keeps the first error. All events of a rejected batch fail with the same error, so if that error names one of them,
-    /// reports the line of that event.
-    fn record_failure(&mut self, line: u64, error: PublishError) {
-        let (reported_line, first_error) = self.first_failure.get_or_insert_with(|| (line, error.clone()));
-        if let PublishError::Refused { error: rejection, .. } = &error
-            && *first_error == error
-        {
-            let event_index =
-                rejection.metadata.get("event_index").and_then(|index| index.parse::<u64>().ok());
-            if event_index == Some(self.first_error_count) {
-                *reported_line = line;
-            }
-            self.first_error_count += 1;
-        }
     }
 
     /// Counts an acknowledged event as under-replicated if it lacks any required region. `stored_regions` regions
@@ -413,17 +394,5 @@ mod tests {
             (ack_latency_ms.p50 - 2.0).abs() < 0.01 && (ack_latency_ms.max - 50.0).abs() < 0.1,
             "{ack_latency_ms:?}"
         );
-    }
-
-    #[test]
-    fn reports_the_line_of_the_event_that_a_batch_was_rejected_for() {
-        let error =
-            meridian_sdk::ApiError::new(meridian_sdk::Reason::BadBatch, "invalid").with("event_index", 1);
-        let rejection = PublishError::Refused { error, stored: Stored::No };
-        let mut stats = PublishStats::new();
-        for (line, error) in [(4, &rejection), (5, &PublishError::Closed), (7, &rejection), (9, &rejection)] {
-            stats.record((line, line), 1, Err(error.clone()));
-        }
-        assert_eq!(stats.first_failure(), Some(&(7, rejection)));
     }
 }

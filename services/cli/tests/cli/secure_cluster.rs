@@ -10,6 +10,7 @@ mod object_store;
 mod queues;
 mod residency;
 mod restore;
+mod schema_transfer;
 mod schemas;
 mod sinks;
 

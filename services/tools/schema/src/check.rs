@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 
 use meridian_schema::{Incompatibility, JsonPolicy, Schema};
-use meridian_sdk::v1;
+use meridian_sdk::{Admin, v1};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, output};
 use serde_json::{Value, json};
 
 use crate::connection::ConnectionArgs;
 use crate::file::{FileArgs, SchemaFile, read_text};
-use crate::registry::{latest_version, suggest_subjects, with_subject_suggestions};
+use crate::registry::{latest_version, missing_subject_hint, with_subject_suggestions};
 use crate::values::{Compatibility, CompatibilityPolicy, parse_version};
 
 pub const USAGE: &str = "meridian schema check [OPTIONS] <SUBJECT> <FILE>
@@ -47,17 +47,10 @@ pub struct CheckArgs {
     against: Vec<PathBuf>,
     /// With `--against`: a file that the schemas use, under the name by which they refer to it. Can be repeated; list each
     /// file after the files that it uses.
-    #[arg(long, value_name = "NAME=FILE", requires = "against", conflicts_with = "file", value_parser = parse_dependency)]
+    #[arg(long, value_name = "NAME=FILE", value_parser = parse_dependency)]
     dependency: Vec<(String, PathBuf)>,
     /// With `--against`: how JSON Schemas are compared; see `schema config`. Default: `strict`.
-    #[arg(
-        long,
-        value_name = "POLICY",
-        value_enum,
-        ignore_case = true,
-        requires = "against",
-        conflicts_with = "file"
-    )]
+    #[arg(long, value_name = "POLICY", value_enum, ignore_case = true)]
     compatibility_policy: Option<CompatibilityPolicy>,
     /// Print the result as JSON.
     #[arg(long)]
@@ -73,7 +66,7 @@ fn parse_dependency(text: &str) -> Result<(String, PathBuf), String> {
 }
 
 /// The result of a check.
-struct Report {
+pub struct Report {
     file: String,
     /// The subject or the files that the schema was compared with.
     baseline: String,
@@ -88,20 +81,22 @@ pub async fn run(args: CheckArgs) -> Outcome {
         // With `--against`, the only positional argument is the file.
         None => check_against_files(&args, Path::new(&args.subject))?,
     };
-    let exit_code = if report.incompatibilities.is_empty() { Exit::Ok } else { Exit::CheckFailed };
-    let printed =
-        if args.json { output::print_json(&report.to_json()) } else { output::print_text(&report.to_text()) };
-    match printed {
-        // A closed pipe must not turn an incompatible schema into a success.
-        Err(failure) if failure.exit_code != Exit::Ok => Err(failure),
-        _ => Ok(exit_code),
-    }
+    report.print(args.json)
 }
 
 async fn check_against_subject(args: &CheckArgs, path: &Path) -> Result<Report, Failure> {
     let subject = &args.subject;
-    let file = SchemaFile::read(path, &args.file_options)?;
-    file.validate_if_standalone()?;
+    if args.compatibility_policy.is_some() {
+        return Err(Failure::bad_input(
+            "--compatibility-policy works only with --against; set a subject's policy with `meridian schema config`",
+        ));
+    }
+    if !args.dependency.is_empty() {
+        return Err(Failure::bad_input(
+            "--dependency works only with --against; for a subject, use --reference",
+        ));
+    }
+    let file = SchemaFile::read_for_subject(subject, path, &args.file_options)?;
     let admin = args.connection.admin()?;
     let request = v1::CheckSchemaRequest {
         subject: subject.clone(),
@@ -110,20 +105,15 @@ async fn check_against_subject(args: &CheckArgs, path: &Path) -> Result<Report, 
         compatibility: args.compatibility.map_or(0, Compatibility::to_api),
         ..Default::default()
     };
-    let response = with_subject_suggestions(&admin, subject, admin.check_schema(request).await).await?;
+    let report = Report::fetch(&admin, file.name, request).await?;
     if latest_version(&admin, subject).await?.is_none() {
         eprintln!(
             "meridian: subject {subject:?} has no versions{}, so any valid schema is compatible; add --version latest \
              to fail instead",
-            suggest_subjects(&admin, subject).await
+            missing_subject_hint(&admin, subject).await
         );
     }
-    Ok(Report {
-        file: file.name,
-        baseline: format!("subject {}", human::escape_control_chars(subject)),
-        compatibility: Compatibility::from_api(response.compatibility).unwrap_or(Compatibility::Backward),
-        incompatibilities: response.incompatibilities,
-    })
+    Ok(report)
 }
 
 fn check_against_files(args: &CheckArgs, path: &Path) -> Result<Report, Failure> {
@@ -131,11 +121,15 @@ fn check_against_files(args: &CheckArgs, path: &Path) -> Result<Report, Failure>
     for (name, file) in &args.dependency {
         dependencies.push(v1::SchemaDependency { name: name.clone(), text: read_text(file)? });
     }
-    let file = SchemaFile::read(path, &args.file_options)?;
+    let read = |path: &Path| {
+        SchemaFile::read(path, &args.file_options)
+            .map(|file| SchemaFile { dependency_option: "--dependency NAME=FILE", ..file })
+    };
+    let file = read(path)?;
     let schema = file.parse(&dependencies)?;
     let mut earlier_schemas = Vec::new();
     for path in &args.against {
-        let earlier = SchemaFile::read(path, &args.file_options)?;
+        let earlier = read(path)?;
         earlier_schemas.push((earlier.name.clone(), earlier.parse(&dependencies)?));
     }
     let compatibility = args.compatibility.unwrap_or(Compatibility::Backward);
@@ -202,9 +196,40 @@ fn compare(
 }
 
 impl Report {
+    /// Has the registry check the schema from `file` against a subject.
+    pub async fn fetch(
+        admin: &Admin,
+        file: String,
+        request: v1::CheckSchemaRequest,
+    ) -> Result<Self, Failure> {
+        let subject = request.subject.clone();
+        let response = with_subject_suggestions(admin, &subject, admin.check_schema(request).await).await?;
+        Ok(Self {
+            file,
+            baseline: format!("subject {}", human::escape_control_chars(&subject)),
+            compatibility: Compatibility::from_api(response.compatibility).unwrap_or(Compatibility::Backward),
+            incompatibilities: response.incompatibilities,
+        })
+    }
+
+    pub fn is_compatible(&self) -> bool {
+        self.incompatibilities.is_empty()
+    }
+
+    /// Prints the report, and returns the exit code for its verdict.
+    pub fn print(&self, as_json: bool) -> Outcome {
+        let printed =
+            if as_json { output::print_json(&self.to_json()) } else { output::print_text(&self.to_text()) };
+        match printed {
+            // A closed pipe must not turn an incompatible schema into a success.
+            Err(failure) if failure.exit_code != Exit::Ok => Err(failure),
+            _ => Ok(if self.is_compatible() { Exit::Ok } else { Exit::CheckFailed }),
+        }
+    }
+
     fn to_text(&self) -> String {
         let Self { file, baseline, compatibility, incompatibilities } = self;
-        let verdict = if incompatibilities.is_empty() { "compatible" } else { "incompatible" };
+        let verdict = if self.is_compatible() { "compatible" } else { "incompatible" };
         let mut text = format!("{file} is {verdict} with {baseline} (compatibility: {compatibility})\n");
         for incompatibility in incompatibilities {
             text += &format!("  {}\n", human::escape_control_chars(&incompatibility.message));
@@ -224,7 +249,7 @@ impl Report {
             })
         };
         json!({
-            "compatible": self.incompatibilities.is_empty(),
+            "compatible": self.is_compatible(),
             "compatibility": self.compatibility.to_string(),
             "incompatibilities": self.incompatibilities.iter().map(to_json).collect::<Value>(),
         })

@@ -35,7 +35,7 @@ pub async fn run(command: Command) -> Outcome {
     match command {
         Command::Check(args) => return Box::pin(check::run(args)).await,
         Command::Diff(args) => return Box::pin(diff::run(args)).await,
-        Command::Register(args) => Box::pin(versions::register(args)).await?,
+        Command::Register(args) => return Box::pin(versions::register(args)).await,
         Command::List(args) => Box::pin(versions::list(args)).await?,
         Command::Get(args) => Box::pin(versions::get(args)).await?,
         Command::Delete(args) => Box::pin(versions::delete(args)).await?,

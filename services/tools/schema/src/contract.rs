@@ -8,7 +8,7 @@ use meridian_terminal::{human, output, suggest, table, timestamp};
 use serde_json::json;
 
 use crate::connection::ConnectionArgs;
-use crate::event_part::{ANY_SUBJECT, EventPart};
+use crate::event_part::{ANY_SUBJECT, EventPart, contract_or_default};
 use crate::registry::{latest_version, to_failure};
 use crate::values::{Enforcement, SchemaFormat};
 
@@ -123,6 +123,18 @@ pub async fn run(ContractArgs { stream, changes, json, connection }: ContractArg
     Ok(())
 }
 
+/// Warns if `subject` has no schema, although the stream that it is named after enforces it. Ignores failed requests.
+pub async fn warn_if_enforced(admin: &Admin, subject: &str) {
+    for part in [EventPart::Key, EventPart::Value] {
+        if let Some(stream) = subject.strip_suffix(&format!("-{part}"))
+            && let Ok(contract) = contract_or_default(admin, stream).await
+            && part.subject(stream, &contract) == subject
+        {
+            let _ = describe_part(admin, stream, &contract, part).await;
+        }
+    }
+}
+
 /// Describes the enforcement and the subject of keys or values. Warns if the enforced subject has no schema.
 async fn describe_part(
     admin: &Admin,
@@ -141,8 +153,8 @@ async fn describe_part(
         None => {
             if enforcement != Enforcement::Unspecified {
                 eprintln!(
-                    "meridian: warning: subject {subject:?} has no schema, so every {part} violates the contract; \
-                     add one with `meridian schema register`"
+                    "meridian: warning: subject {subject:?} has no schema, so every {part} violates the contract of \
+                     stream {stream}; add one with `meridian schema register`"
                 );
             }
             "no schema".to_owned()

@@ -59,6 +59,7 @@ fn parse_operand(text: &str) -> Result<Operand, String> {
 
 pub async fn run(args: DiffArgs) -> Outcome {
     let (admin, subject) = (args.connection.admin()?, &args.subject);
+    let has_operands = args.old.is_some();
     let (old_version, new) = match (args.old, args.new) {
         (Some(Operand::Version(old)), new) => (old, new.unwrap_or(Operand::Version(LATEST_VERSION))),
         (Some(file), None) => (LATEST_VERSION, file),
@@ -70,7 +71,8 @@ pub async fn run(args: DiffArgs) -> Outcome {
         (None, _) => (previous_version(&admin, subject).await?, Operand::Version(LATEST_VERSION)),
     };
     let old = fetch(&admin, subject, old_version).await?;
-    let mut old_text = lines(&old.parse()?.pretty());
+    let old_schema = old.parse()?;
+    let mut old_text = lines(&old_schema.pretty());
     let (new_name, new_text) = match new {
         Operand::Version(version) => {
             let new = fetch(&admin, subject, version).await?;
@@ -85,7 +87,10 @@ pub async fn run(args: DiffArgs) -> Outcome {
                 Err(_) if references.is_empty() => file.parse(&old.dependencies)?,
                 result => result?,
             };
-            (file.name, lines(&schema.pretty()))
+            // Agree with `register` about spellings that formatting preserves, such as the order of JSON keys.
+            let is_same =
+                schema.format() == old_schema.format() && schema.identity() == old_schema.identity();
+            (file.name, if is_same { old_text.clone() } else { lines(&schema.pretty()) })
         }
     };
     let old_name = old.name();
@@ -98,6 +103,8 @@ pub async fn run(args: DiffArgs) -> Outcome {
         )?;
     } else if is_changed {
         output::file(diff.as_bytes())?;
+    } else if !has_operands && old_name == new_name {
+        eprintln!("nothing to compare: {old_name} is the subject's only version");
     } else {
         eprintln!("no differences between {old_name} and {new_name}");
     }

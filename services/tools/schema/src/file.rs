@@ -23,6 +23,20 @@ const AVRO_TYPES: [&str; 10] =
 const JSON_SCHEMA_KEYWORDS: [&str; 11] =
     ["type", "properties", "$id", "$ref", "$defs", "definitions", "oneOf", "anyOf", "allOf", "enum", "const"];
 
+/// The keywords that mark a string or an array, which both formats have, as a JSON Schema.
+const JSON_SCHEMA_CONSTRAINTS: [&str; 10] = [
+    "$id",
+    "enum",
+    "const",
+    "pattern",
+    "format",
+    "minLength",
+    "maxLength",
+    "minItems",
+    "maxItems",
+    "uniqueItems",
+];
+
 /// Options that describe a schema file.
 #[derive(Debug, clap::Args)]
 pub struct FileArgs {
@@ -40,6 +54,8 @@ pub struct SchemaFile {
     /// The file's name, or `stdin`, for messages.
     pub name: String,
     pub definition: v1::SchemaDefinition,
+    /// The option with which the command accepts the schemas that this one uses.
+    pub dependency_option: &'static str,
 }
 
 impl SchemaFile {
@@ -55,19 +71,33 @@ impl SchemaFile {
         let references = args.reference.clone();
         let definition =
             v1::SchemaDefinition { format: format.to_api(), text, references, ..Default::default() };
-        Ok(Self { name, definition })
+        Ok(Self { name, definition, dependency_option: "--reference NAME=SUBJECT" })
+    }
+
+    /// Reads the file of a command whose arguments are a subject and a file. Validates the schema, which is possible
+    /// without a cluster only if it has no references.
+    pub fn read_for_subject(subject: &str, path: &Path, args: &FileArgs) -> Result<Self, Failure> {
+        let file = Self::read(path, args).map_err(|mut failure| {
+            if path != Path::new("-") && !path.exists() && Path::new(subject).is_file() {
+                failure.message += "; put the subject before the file";
+            }
+            failure
+        })?;
+        if file.definition.references.is_empty() {
+            file.parse(&[])?;
+        }
+        Ok(file)
     }
 
     pub fn parse(&self, dependencies: &[v1::SchemaDependency]) -> Result<Schema, Failure> {
         parse_definition(&self.definition, dependencies).map_err(|reason| {
             let format = Format::from(SchemaFormat::of(&self.definition));
-            Failure::bad_input(format!("{} (read as {format}): {reason}", self.name))
+            let mut message = format!("{} (read as {format}): {reason}", self.name);
+            if reason.contains("add a reference") {
+                message += &format!("\npass each schema that this one uses with {}", self.dependency_option);
+            }
+            Failure::bad_input(message)
         })
-    }
-
-    /// Validates the schema without a cluster, which is possible only if it has no references.
-    pub fn validate_if_standalone(&self) -> Result<(), Failure> {
-        if self.definition.references.is_empty() { self.parse(&[]).map(drop) } else { Ok(()) }
     }
 }
 
@@ -118,7 +148,12 @@ fn infer_format(path: &Path, text: &str) -> Result<SchemaFormat, String> {
         _ if text.trim_start().starts_with(['{', '[', '"']) => {}
         _ => return Ok(SchemaFormat::Protobuf),
     }
-    let json: Value = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
+    let json: Value = serde_json::from_str(text).map_err(|error| match error.to_string() {
+        reason if reason.starts_with("recursion limit") => {
+            "the schema is nested too deeply; define nested parts separately, and refer to them".to_owned()
+        }
+        reason => format!("invalid JSON: {reason}"),
+    })?;
     if json["schema"].is_string() && json["type"].is_null() {
         return Err(
             "this is a registry request or response, not a schema; extract the schema with `jq -r .schema`"
@@ -146,20 +181,21 @@ fn infer_json_format(json: &Value) -> Option<SchemaFormat> {
     let is_avro_attribute = |key: &String| {
         key == "fields" || key == "logicalType" || key.starts_with("avro.") || key.starts_with("connect.")
     };
+    let has_any = |keywords: &[&str]| keywords.iter().any(|keyword| object.contains_key(*keyword));
     match json["type"].as_str() {
         _ if object.contains_key("$schema") => Some(SchemaFormat::Json),
         Some("object" | "integer" | "number") => Some(SchemaFormat::Json),
         Some(name) if AVRO_TYPES.contains(&name) || object.keys().any(is_avro_attribute) => {
             Some(SchemaFormat::Avro)
         }
+        Some("string" | "array") if has_any(&JSON_SCHEMA_CONSTRAINTS) && !json["items"].is_string() => {
+            Some(SchemaFormat::Json)
+        }
         Some("array") if json["items"].is_string() || json["items"].is_object() => {
             infer_json_format(&json["items"])
         }
         Some("string" | "boolean" | "null" | "array") => None,
-        _ => JSON_SCHEMA_KEYWORDS
-            .iter()
-            .any(|keyword| object.contains_key(*keyword))
-            .then_some(SchemaFormat::Json),
+        _ => has_any(&JSON_SCHEMA_KEYWORDS).then_some(SchemaFormat::Json),
     }
 }
 
@@ -181,6 +217,7 @@ mod tests {
             ("a.json", r#"{"type":"object","connect.version":1}"#, Json),
             ("-", r#"{"type":"array","items":{"type":"integer"}}"#, Json),
             ("-", r#"{"$schema":"http://json-schema.org/draft-07/schema#","type":"string"}"#, Json),
+            ("-", r#"{"type":"string","pattern":"^a"}"#, Json),
             ("a.txt", r#"{"oneOf":[]}"#, Json),
             ("-", "// Orders\nsyntax = \"proto3\";", Protobuf),
         ] {
@@ -197,10 +234,26 @@ mod tests {
             ("events.json", r#"[{"id":17}]"#, "--format"),
             ("body.json", r#"{"schema":"\"long\""}"#, "jq -r .schema"),
             ("a.json", "{\n\"type\":}", "line 2"),
+            ("a.json", "[".repeat(1000).as_str(), "nested too deeply"),
             ("a.avdl", "protocol A {}", "idl2schemata"),
         ] {
             let message = infer_format(Path::new(name), text).unwrap_err();
             assert!(message.contains(advice), "{text}: {message}");
+        }
+    }
+
+    #[test]
+    fn names_the_option_for_a_missing_dependency() {
+        for (format, text) in [
+            (SchemaFormat::Avro, r#"["null","Money"]"#),
+            (SchemaFormat::Protobuf, r#"syntax = "proto3"; import "money.proto";"#),
+            (SchemaFormat::Json, r#"{"$ref":"money.json"}"#),
+        ] {
+            let definition =
+                v1::SchemaDefinition { format: format.to_api(), text: text.into(), ..Default::default() };
+            let file = SchemaFile { name: "a".into(), definition, dependency_option: "--option" };
+            let message = file.parse(&[]).map(drop).unwrap_err().message;
+            assert!(message.ends_with("with --option"), "{message}");
         }
     }
 

@@ -3,6 +3,7 @@
 use meridian_schema::{Dependency, Format, Schema};
 use meridian_sdk::{Admin, SdkError, v1};
 use meridian_terminal::exit::{Exit, Failure};
+use meridian_terminal::suggest::HasReason as _;
 use meridian_terminal::{human, suggest};
 
 use crate::values::SchemaFormat;
@@ -15,7 +16,7 @@ pub const ALL_CONTEXTS: &str = ":*:";
 
 pub const SUBJECT_NOT_FOUND: u32 = 40401;
 pub const VERSION_NOT_FOUND: u32 = 40402;
-const INCOMPATIBLE: u32 = 409;
+pub const INCOMPATIBLE: u32 = 409;
 
 /// A version of a subject, with the schemas that it references.
 pub struct RegisteredSchema {
@@ -103,12 +104,23 @@ pub async fn subject_names(admin: &Admin) -> Result<Vec<String>, SdkError> {
     Ok(admin.list_schema_versions(request).await?.into_iter().map(|version| version.subject).collect())
 }
 
-/// Returns text such as ` (did you mean orders-value?)`, or an empty string.
-pub async fn suggest_subjects(admin: &Admin, subject: &str) -> String {
-    let names =
-        tokio::time::timeout(suggest::SUGGESTION_LOOKUP_TIMEOUT, Box::pin(subject_names(admin))).await;
-    let names = names.ok().and_then(Result::ok).unwrap_or_default();
-    human::escape_control_chars(&suggest::among(subject, names.iter().map(String::as_str)))
+/// Explains why a subject has no versions. Returns text such as ` (did you mean orders-value?)`, or an empty string.
+pub async fn missing_subject_hint(admin: &Admin, subject: &str) -> String {
+    let lookup = async {
+        let request = v1::ListSchemaVersionsRequest {
+            subject: subject.to_owned(),
+            include_deleted: true,
+            omit_text: true,
+            ..Default::default()
+        };
+        if !admin.list_schema_versions(request).await.ok()?.is_empty() {
+            return Some(" (it is soft-deleted)".to_owned());
+        }
+        let names = subject_names(admin).await.ok()?;
+        Some(human::escape_control_chars(&suggest::among(subject, names.iter().map(String::as_str))))
+    };
+    let hint = tokio::time::timeout(suggest::SUGGESTION_LOOKUP_TIMEOUT, Box::pin(lookup)).await;
+    hint.ok().flatten().unwrap_or_default()
 }
 
 /// Converts the result of a request about a subject, and suggests similar names if the subject does not exist.
@@ -120,8 +132,8 @@ pub async fn with_subject_suggestions<T>(
     match result {
         Err(error) if error.registry_code() == Some(SUBJECT_NOT_FOUND) => {
             let mut failure = to_failure(error);
-            let line_end = failure.message.find('\n').unwrap_or(failure.message.len());
-            failure.message.insert_str(line_end, &suggest_subjects(admin, subject).await);
+            let clause_end = failure.message.find([';', '\n']).unwrap_or(failure.message.len());
+            failure.message.insert_str(clause_end, &missing_subject_hint(admin, subject).await);
             Err(failure)
         }
         result => result.map_err(to_failure),
@@ -139,6 +151,8 @@ pub fn to_failure(error: SdkError) -> Failure {
         return Failure { exit_code: Exit::Rejected, message };
     }
     let registry_code = error.registry_code();
+    // All registry errors share two general reasons, which would only distract from the message.
+    let prefix = registry_code.and(error.reason()).map(|reason| format!("{reason}: ")).unwrap_or_default();
     let failure = Failure::from(error);
     let exit_code = match registry_code {
         None => failure.exit_code,
@@ -147,7 +161,8 @@ pub fn to_failure(error: SdkError) -> Failure {
         Some(42201..=42204 | 42208) => Exit::BadInput,
         Some(_) => Exit::Rejected,
     };
-    Failure { exit_code, message: human::escape_lines(&failure.message) }
+    let message = failure.message.strip_prefix(&prefix).unwrap_or(&failure.message);
+    Failure { exit_code, message: human::escape_lines(message) }
 }
 
 #[cfg(test)]
@@ -168,6 +183,7 @@ mod tests {
                 let failure =
                     to_failure(ApiError::new(reason, "a\u{1b}b").with("registry_code", code).into());
                 assert_eq!(failure.exit_code, exit_code, "{code}");
+                assert!(failure.message.starts_with('a'), "{}", failure.message);
                 assert!(!failure.message.contains('\u{1b}'), "{}", failure.message);
             }
         }

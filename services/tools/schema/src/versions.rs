@@ -4,16 +4,18 @@ use std::path::PathBuf;
 
 use meridian_schema::Format;
 use meridian_sdk::v1;
-use meridian_terminal::exit::{Exit, Failure};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::table::Column::{Number, Text};
 use meridian_terminal::{human, output, prompt, table, timestamp};
 use serde_json::{Value, json};
 
+use crate::check::Report;
 use crate::connection::ConnectionArgs;
+use crate::contract::warn_if_enforced;
 use crate::file::{FileArgs, SchemaFile};
 use crate::registry::{
-    ALL_CONTEXTS, LATEST_VERSION, RegisteredSchema, SUBJECT_NOT_FOUND, VERSION_NOT_FOUND, parse_definition,
-    suggest_subjects, to_failure, with_subject_suggestions,
+    ALL_CONTEXTS, INCOMPATIBLE, LATEST_VERSION, RegisteredSchema, SUBJECT_NOT_FOUND, VERSION_NOT_FOUND,
+    missing_subject_hint, parse_definition, to_failure, with_subject_suggestions,
 };
 use crate::values::{SchemaFormat, parse_version};
 
@@ -107,21 +109,36 @@ pub struct DeleteArgs {
     connection: ConnectionArgs,
 }
 
-pub async fn register(args: RegisterArgs) -> Result<(), Failure> {
-    let file = SchemaFile::read(&args.file, &args.file_options)?;
-    file.validate_if_standalone()?;
+pub async fn register(args: RegisterArgs) -> Outcome {
+    let file = SchemaFile::read_for_subject(&args.subject, &args.file, &args.file_options)?;
+    let admin = args.connection.admin()?;
     let request = v1::RegisterSchemaRequest {
-        subject: args.subject,
-        schema: Some(file.definition),
+        subject: args.subject.clone(),
+        schema: Some(file.definition.clone()),
         normalize: args.normalize,
         ..Default::default()
     };
-    let response = args.connection.admin()?.register_schema(request).await.map_err(to_failure)?;
+    let response = match admin.register_schema(request).await {
+        // The error joins the reasons into one line. A check lists them separately.
+        Err(error) if error.registry_code() == Some(INCOMPATIBLE) => {
+            let request = v1::CheckSchemaRequest {
+                subject: args.subject,
+                schema: Some(file.definition),
+                normalize: args.normalize,
+                ..Default::default()
+            };
+            return match Report::fetch(&admin, file.name, request).await {
+                Ok(report) if !report.is_compatible() => report.print(args.json),
+                _ => Err(to_failure(error)),
+            };
+        }
+        result => result.map_err(to_failure)?,
+    };
     let version = response.version.unwrap_or_default();
     if args.json {
         let mut row = version_json(&version);
         row["created"] = response.created.into();
-        return output::print_json(&row);
+        return output::print_json(&row).map(|()| Exit::Ok);
     }
     output::print_line(format_args!(
         "{} {} as {} version {} (id {})",
@@ -130,7 +147,8 @@ pub async fn register(args: RegisterArgs) -> Result<(), Failure> {
         human::escape_control_chars(&version.subject),
         version.version,
         version.id
-    ))
+    ))?;
+    Ok(Exit::Ok)
 }
 
 pub async fn list(args: ListArgs) -> Result<(), Failure> {
@@ -146,8 +164,8 @@ pub async fn list(args: ListArgs) -> Result<(), Failure> {
     let versions = admin.list_schema_versions(request).await.map_err(to_failure)?;
     if let Some(subject) = args.subject.filter(|_| versions.is_empty()) {
         let message = format!(
-            "subject {subject:?} does not exist{}; run `meridian schema list --deleted` to see all subjects",
-            suggest_subjects(&admin, &subject).await
+            "subject {subject:?} has no versions{}; run `meridian schema list --deleted` to see all subjects",
+            missing_subject_hint(&admin, &subject).await
         );
         return Err(Failure { exit_code: Exit::Rejected, message });
     }
@@ -256,6 +274,9 @@ pub async fn delete(args: DeleteArgs) -> Result<(), Failure> {
         Err(error) if args.ignore_not_found && error.registry_code().is_some_and(is_missing) => Vec::new(),
         result => with_subject_suggestions(&admin, &subject, result).await?.versions,
     };
+    if !permanent && !versions.is_empty() {
+        Box::pin(warn_if_enforced(&admin, &subject)).await;
+    }
     if args.json {
         return output::print_json(
             &json!({ "subject": subject, "versions": versions, "permanent": permanent }),

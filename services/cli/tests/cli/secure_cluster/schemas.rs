@@ -71,6 +71,10 @@ fn check_works_without_a_cluster() {
         (2, "invalid.avsc --against order.avsc", "invalid.avsc (read as Avro)"),
         (2, "order.avsc --against missing.avsc", "cannot read missing.avsc"),
         (2, "order.avsc", "<FILE>"),
+        (2, "order.avsc orders-value", "put the subject before the file"),
+        (2, "payment-2.proto --against payment.proto", "with --dependency NAME=FILE"),
+        (2, "payments payment.proto", "with --reference NAME=SUBJECT"),
+        (2, "clicks click.json --compatibility-policy lenient", "only with --against"),
     ] {
         let output = run_expecting(&user, code, &format!("schema check {arguments}"));
         assert!(output.contains(expected), "{arguments}: {output}");
@@ -99,8 +103,10 @@ fn manages_versions_settings_and_contracts() {
         schema(0, "register orders-value order.avsc")
             .contains("already registered as orders-value version 1")
     );
-    assert!(schema(1, "check orders-value text-id.avsc").contains("Order.id"));
-    assert!(schema(1, "register orders-value text-id.avsc").contains("Order.id"));
+    assert!(schema(0, "diff orders-value").contains("only version"));
+    let report = schema(1, "check orders-value text-id.avsc");
+    assert!(report.contains("Order.id"), "{report}");
+    assert_eq!(schema(1, "register orders-value text-id.avsc"), report);
     schema(2, "check orders-value invalid.avsc");
     schema(2, "check payments payment.proto --reference money.proto=missing");
     let second = schema_json("register orders-value note.json");
@@ -142,9 +148,17 @@ fn manages_versions_settings_and_contracts() {
     user.publish_via_stdin(r#"{"id":1}"#, &in_us("publish orders"));
     let publisher = schema_json("clients orders");
     assert_eq!((&publisher["principal"], &publisher["violations"]), (&json!("user:owner"), &json!(1)));
+    assert!(publisher["client_id"].as_str().unwrap().starts_with("meridian "), "{publisher}");
     let document = schema_json("asyncapi");
     assert_eq!(document["channels"]["orders"]["x-owner"], "checkout");
     assert_eq!(document["components"]["schemas"]["orders-value"]["x-meridian-version"], 2);
+
+    write_file(&user, "reordered.json", r#"{"properties":{"x":{"type":"integer"}},"type":"object"}"#);
+    schema(0, "register orders-key click.json");
+    schema(0, "diff orders-key reordered.json --exit-code");
+    schema(0, "contract orders --key-enforcement id");
+    assert!(schema(0, "delete orders-key").contains("every key violates the contract of stream orders"));
+    assert!(schema(3, "list orders-key").contains("it is soft-deleted"));
 
     user.run_ok(&in_us("tenant create shop"));
     user.run_ok(&in_us("service-account create ci"));

@@ -743,6 +743,13 @@ impl ClientState {
     }
 }
 
+/// Returns the name under which a stream's list of clients shows this process.
+fn program_name() -> String {
+    let path = std::env::current_exe().unwrap_or_default();
+    let name = path.file_name().map_or("unknown".into(), |name| name.to_string_lossy());
+    name.replace(|character: char| !character.is_ascii_graphic(), "_")
+}
+
 fn build_endpoint(address: &str, options: &ClientOptions) -> Result<Endpoint, SdkError> {
     let invalid_endpoint_error = |reason: String| SdkError::Endpoint { endpoint: address.to_owned(), reason };
     let url = if address.contains("://") { address.to_owned() } else { with_scheme(HTTP_SCHEME, address) };
@@ -754,6 +761,8 @@ fn build_endpoint(address: &str, options: &ClientOptions) -> Result<Endpoint, Sd
         return Err(invalid_endpoint_error("the address has no port".to_owned()));
     }
     let endpoint = endpoint
+        .user_agent(program_name())
+        .map_err(|error| invalid_endpoint_error(error.to_string()))?
         .connect_timeout(options.connect_timeout)
         .initial_stream_window_size(HTTP2_WINDOW_BYTES)
         .initial_connection_window_size(HTTP2_WINDOW_BYTES)

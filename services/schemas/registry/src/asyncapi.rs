@@ -180,8 +180,21 @@ fn inline_avro_types(schema: &mut Value, namespace: &str, pending: &mut BTreeMap
 fn protobuf_object(text: &str, dependencies: &[v1::SchemaDependency]) -> Value {
     let is_proto3 =
         text.lines().any(|line| line.trim_start().starts_with("syntax") && line.contains("proto3"));
-    let format = format!("application/vnd.google.protobuf;version={}", if is_proto3 { 3 } else { 2 });
-    let mut object = json!({ "schemaFormat": format, "schema": text });
+    // AsyncAPI's Protobuf parser rejects the whole document if a schema imports anything but Google's files. Tools treat
+    // a custom format as text.
+    let has_imports = !dependencies.is_empty()
+        || text.lines().any(|line| line.trim_start().starts_with("import ") && !line.contains("google/"));
+    let format = match (has_imports, is_proto3) {
+        (true, _) => "text/x-protobuf",
+        (false, true) => "application/vnd.google.protobuf;version=3",
+        (false, false) => "application/vnd.google.protobuf;version=2",
+    };
+    // If several messages are not used by others, that parser needs an annotation, and takes the first that has it.
+    let source = match text.matches("\nmessage ").count() {
+        2.. if !has_imports => text.replace("\nmessage ", "\n// @RootNode\nmessage "),
+        _ => text.to_owned(),
+    };
+    let mut object = json!({ "schemaFormat": format, "schema": source });
     if !dependencies.is_empty() {
         object["x-meridian-imports"] = dependencies
             .iter()
@@ -278,9 +291,17 @@ mod tests {
         assert_eq!(orders["x-owner"], "checkout");
         assert_eq!(orders["bindings"]["kafka"]["partitions"], 4);
         assert_eq!(orders["x-meridian-contract"]["valueEnforcement"], "payload");
-        assert_eq!(payload(&document)["schemaFormat"], "application/vnd.google.protobuf;version=3");
+        assert_eq!(payload(&document)["schemaFormat"], "text/x-protobuf");
         assert_eq!(payload(&document)["x-meridian-imports"]["money.proto"], "message Money {}");
         assert_eq!(document["channels"]["logs"]["messages"]["event"].get("payload"), None);
+    }
+
+    #[test]
+    fn marks_the_root_of_a_protobuf_schema_with_several_messages() {
+        let text = "syntax = \"proto3\";\nimport \"google/protobuf/any.proto\";\nmessage A {}\nmessage B {}";
+        let document = export(v1::SchemaFormat::Protobuf, text, &[]);
+        assert_eq!(payload(&document)["schemaFormat"], "application/vnd.google.protobuf;version=3");
+        assert!(payload(&document)["schema"].as_str().unwrap().contains("// @RootNode\nmessage A"));
     }
 
     #[test]

@@ -150,8 +150,7 @@ test_tools() {
 test_flink() {
     "$MERIDIAN_BIN" stream create flink-orders --partitions 1
     "$MERIDIAN_BIN" schema contract flink-orders --value-enforcement payload
-    java -Dlog4j2.configurationFile=../../../../benches/peers/kafka/log4j2.properties \
-        -cp "$KAFKA_JARS/*:$flink_jars/*" flink/AvroRoundTrip.java flink-orders
+    java -cp "$KAFKA_JARS/*:$flink_jars/*" flink/AvroRoundTrip.java flink-orders
 }
 
 unset MERIDIAN_API_KEY MERIDIAN_API_KEY_FILE MERIDIAN_TLS_CA MERIDIAN_ENDPOINT MERIDIAN_CONTEXT

@@ -47,4 +47,5 @@ mod streams;
 mod subscribe;
 mod support;
 mod traces;
+mod typed_events;
 mod witness;

@@ -72,9 +72,9 @@ impl Scope {
 impl Target {
     pub fn parse(method: &Method, path: &str) -> Result<Self, RestError> {
         let not_found = || {
-            let message =
-                format!("path {:?} not found; if a subject contains a slash, write it as %2F", excerpt(path));
-            RestError::new(404, message)
+            let has_subject = ["/subjects/", "/config/", "/mode/"].iter().any(|part| path.contains(part));
+            let hint = if has_subject { "; if a subject contains a slash, write it as %2F" } else { "" };
+            RestError::new(404, format!("path {:?} not found{hint}", excerpt(path)))
         };
         // Split before decoding, so that a subject can contain a slash.
         let trimmed = path.trim_matches('/');

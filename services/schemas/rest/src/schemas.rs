@@ -6,7 +6,7 @@ use meridian_wire::v1;
 use serde_json::{Value, json};
 
 use crate::body::{SchemaBody, definition_json, version_json};
-use crate::error::{INVALID_REQUEST, RestError, SCHEMA_NOT_FOUND, SUBJECT_NOT_FOUND};
+use crate::error::{INVALID_REQUEST, RestError, SCHEMA_NOT_FOUND, SUBJECT_NOT_FOUND, VERSION_NOT_FOUND};
 use crate::query::{Page, Query};
 use crate::resource::{LATEST, SchemaKey, SchemaView, Scope};
 use crate::session::Session;
@@ -203,6 +203,9 @@ impl<S: Session> SchemaEndpoints<'_, S> {
             // The first schema of a subject is compatible with `latest`, if it is valid.
             Err(error) if error.code == SUBJECT_NOT_FOUND && version == Some(LATEST) => {
                 self.session.call(v1::CheckSchemaRequest { version: None, ..request }).await?
+            }
+            Err(error) if error.code == SUBJECT_NOT_FOUND => {
+                return Err(RestError { code: VERSION_NOT_FOUND, ..error });
             }
             result => result?,
         };

@@ -323,6 +323,10 @@ async fn compatibility_check_always_explains_a_failure() {
         .expect(request(None), Ok(v1::CheckSchemaResponse::default()));
     let verdict = new_subject.ok("POST /compatibility/subjects/s/versions/latest", INT_BODY).await;
     assert_eq!(verdict, json!({ "is_compatible": true }));
+
+    let new_subject = script().expect(request(Some(1)), Err(registry_error(40401, "no subject")));
+    let reply = new_subject.send("POST /compatibility/subjects/s/versions/1", &[], INT_BODY).await;
+    assert_eq!(reply.json, json!({ "error_code": 40402, "message": "Version 1 not found." }));
 }
 
 #[tokio::test]

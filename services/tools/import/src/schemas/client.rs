@@ -23,6 +23,8 @@ use crate::settings::{first_value, read_properties, read_tls};
 const USER_INFO_VARIABLE: &str = "SCHEMA_REGISTRY_USER_INFO";
 const TOKEN_VARIABLE: &str = "SCHEMA_REGISTRY_TOKEN";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pauses before a request is repeated because the registry is overloaded or limits the request rate.
+const RETRY_DELAYS_MS: [u64; 5] = [250, 500, 1000, 2000, 4000];
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 
 /// The settings for connecting to a schema registry.
@@ -128,7 +130,7 @@ impl RegistryClient {
     /// Returns the JSON at `path`, or `None` for the status 404.
     pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, ImportError> {
         let describe = |fault: String| format!("cannot read {}{path}: {fault}", self.settings.url);
-        let response = Box::pin(tokio::time::timeout(REQUEST_TIMEOUT, self.send(path))).await;
+        let response = Box::pin(tokio::time::timeout(REQUEST_TIMEOUT, self.send_with_retries(path))).await;
         let response =
             response.unwrap_or_else(|_| Err(format!("no response within {} s", REQUEST_TIMEOUT.as_secs())));
         let (status, body) = response.map_err(|fault| ImportError::Unreachable(describe(fault)))?;
@@ -143,8 +145,19 @@ impl RegistryClient {
                 "{status}. Set credentials that can read all subjects: basic.auth.user.info or bearer.auth.token in the \
                  --command-config file, or {USER_INFO_VARIABLE} or {TOKEN_VARIABLE}"
             )))),
-            408 | 429 | 500.. => Err(ImportError::Unreachable(describe(status.to_string()))),
+            _ if is_transient(status) => Err(ImportError::Unreachable(describe(status.to_string()))),
             _ => Err(ImportError::Rejected(describe(format!("{status}; check --schema-registry")))),
+        }
+    }
+
+    async fn send_with_retries(&self, path: &str) -> Result<(StatusCode, Vec<u8>), String> {
+        let mut delays = RETRY_DELAYS_MS.into_iter();
+        loop {
+            let (status, body) = self.send(path).await?;
+            match delays.next().filter(|_| is_transient(status)) {
+                Some(delay) => tokio::time::sleep(Duration::from_millis(delay)).await,
+                None => return Ok((status, body)),
+            }
         }
     }
 
@@ -170,6 +183,10 @@ impl RegistryClient {
     }
 }
 
+fn is_transient(status: StatusCode) -> bool {
+    matches!(status.as_u16(), 408 | 429 | 500..)
+}
+
 fn root_cause(mut error: &dyn Error) -> String {
     while let Some(source) = error.source() {
         error = source;
@@ -188,6 +205,8 @@ pub(super) fn encode_segment(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::io::{BufRead as _, BufReader, Write as _};
+
     use super::*;
     use crate::properties;
 
@@ -209,6 +228,24 @@ mod tests {
             let authorization = parse("http://registry/", file, env_token).unwrap().authorization;
             assert_eq!(authorization.as_ref().map(|header| header.to_str().unwrap()), expected, "{file}");
         }
+    }
+
+    #[tokio::test]
+    async fn repeats_a_rate_limited_request() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            for status in ["429 Too Many Requests", "200 OK"] {
+                let mut connection = listener.accept().unwrap().0;
+                let mut lines = BufReader::new(&connection).lines();
+                while !lines.next().unwrap().unwrap().is_empty() {}
+                let response =
+                    format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: 3\r\n\r\n[7]");
+                connection.write_all(response.as_bytes()).unwrap();
+            }
+        });
+        let client = RegistryClient::new(parse(&url, "", "").unwrap());
+        assert_eq!(client.get::<Vec<u32>>("/subjects/s/versions").await.unwrap(), Some(vec![7]));
     }
 
     #[test]

@@ -183,9 +183,9 @@ fn arrays() {
 
 #[test]
 fn combinators() {
-    let (string, null) = (typed("string"), typed("null"));
-    assert_equivalent(json!({"oneOf": [null, string]}), json!({"type": ["string", "null"]}));
-    assert_equivalent(json!({"anyOf": [null, string]}), json!({"oneOf": [string, null]}));
+    let (string, nothing) = (typed("string"), typed("null"));
+    assert_equivalent(json!({"oneOf": [nothing, string]}), json!({"type": ["string", "null"]}));
+    assert_equivalent(json!({"anyOf": [nothing, string]}), json!({"oneOf": [string, nothing]}));
     assert_equivalent(
         json!({"allOf": [string, {"minLength": 1}]}),
         json!({"type": "string", "minLength": 1}),

@@ -134,6 +134,11 @@ impl Node {
         self.in_place_edges().chain(self.child_edges())
     }
 
+    /// Whether the node only applies one other subschema, as a `$ref` without other keywords does.
+    pub(super) fn is_plain_reference(&self) -> bool {
+        self.all_of.len() == 1 && self.edges().nth(1).is_none() && self.assertions == Assertions::default()
+    }
+
     pub(super) fn item_schema(&self, index: usize) -> Option<NodeId> {
         self.prefix_items.get(index).copied().or(self.items)
     }

@@ -83,9 +83,11 @@ impl<'a> ValueSet<'a> {
 
     /// Returns a key that is equal for two sets only if they have the same description.
     pub(super) fn key(&self) -> Vec<usize> {
+        // A `$ref` and its target get the same key, so that a change in a recursive schema is reported once.
+        let matched = self.matched.iter().filter(|(_, schema)| !schema.node.is_plain_reference());
         let mut key =
-            vec![self.types.0.into(), self.is_lenient.into(), self.matched.len(), self.excluded.len()];
-        key.extend(self.matched.keys().chain(self.excluded.keys()));
+            vec![self.types.0.into(), self.is_lenient.into(), matched.clone().count(), self.excluded.len()];
+        key.extend(matched.map(|(address, _)| address).chain(self.excluded.keys()));
         key.extend(self.chosen.iter().map(|(address, keyword)| address + usize::from(*keyword == "oneOf")));
         key
     }

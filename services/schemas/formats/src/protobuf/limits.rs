@@ -12,6 +12,8 @@ use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, Fi
 /// below prost's recursion limit of 100.
 const MAX_NESTING: usize = 40;
 const MAX_NAME_BYTES: usize = 512;
+/// Maximum number of non-ASCII bytes in a string literal. The lexer recurses for each of them.
+const MAX_NON_ASCII_BYTES: usize = 4096;
 /// Maximum number of fields, enum values and options in a file.
 const MAX_ASSIGNMENTS: usize = 20_000;
 /// Maximum number of ranges in one `extensions` statement. The parser copies the statement's options to each range.
@@ -57,6 +59,8 @@ pub(super) fn check_text(text: &str) -> Result<(), String> {
             (MAX_NESTING, "parts in a name; shorten the name")
         } else if name_bytes > MAX_NAME_BYTES {
             (MAX_NAME_BYTES, "bytes of names in a declaration; shorten the names")
+        } else if token.iter().filter(|byte| !byte.is_ascii()).count() > MAX_NON_ASCII_BYTES {
+            (MAX_NON_ASCII_BYTES, "non-ASCII bytes in a string; shorten the string")
         } else if assignments > MAX_ASSIGNMENTS {
             (MAX_ASSIGNMENTS, "fields, enum values and options; split it into files that import each other")
         } else if extension_ranges > Some(MAX_RANGES_PER_STATEMENT) {

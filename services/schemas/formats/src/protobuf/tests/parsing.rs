@@ -240,6 +240,7 @@ fn refuses_what_the_libraries_cannot_handle() {
         ("message M {".repeat(1000), "levels of nesting"),
         (format!("{option} option (o) = {{ {} }};", "r <".repeat(1000)), "levels of nesting"),
         (format!("{option} option (o){} = {{}};", ".r".repeat(1000)), "parts in a name"),
+        (format!("option java_package = '{}';", "é".repeat(50_000)), "non-ASCII bytes"),
         (format!("package {};", "p".repeat(1000)), "bytes of names"),
         (format!("message {0} {{ message {0} {{}} }}", "M".repeat(300)), "full name"),
         (format!("enum E {{ {} }}", "A = 0;".repeat(30_000)), "enum values"),
@@ -266,9 +267,10 @@ fn refuses_what_the_libraries_cannot_handle() {
 
 #[test]
 fn brackets_in_comments_and_strings_are_not_nesting() {
-    let text = "{é".repeat(50_000);
+    // The string has as many non-ASCII bytes as the limit allows.
+    let (comment, text) = ("{é".repeat(50_000), "{é".repeat(2048));
     let schema =
-        parse(&format!("// {text}\n/* {text} */ option java_package = \"\\\"{text}\"; message M {{}}"));
+        parse(&format!("// {comment}\n/* {comment} */ option java_package = \"\\\"{text}\"; message M {{}}"));
     assert!(schema.identity().contains(&text));
 }
 

@@ -16,12 +16,12 @@ const COLUMNS: Column<StreamClient>[] = [
     id: 'principal',
     header: 'Principal',
     cell: ({ principal }) =>
-      principal === '' ? <span className="muted">anonymous</span> : escapeInvisible(principal),
+      principal === '' ? <span className="muted">anonymous</span> : <ClientText text={principal} />,
   },
   {
     id: 'client',
     header: 'Client',
-    cell: ({ clientId }) => <bdi dir="ltr">{escapeInvisible(clientId)}</bdi>,
+    cell: ({ clientId }) => <ClientText text={clientId} />,
   },
   { id: 'protocol', header: 'Protocol', cell: ({ protocol }) => (protocol === 'kafka' ? 'Kafka' : 'gRPC') },
   { id: 'region', header: 'Region', cell: ({ region }) => region },
@@ -35,12 +35,21 @@ const COLUMNS: Column<StreamClient>[] = [
         <>
           <StatusBadge tone="bad">{pluralise(violations, 'event')}</StatusBadge>
           <div className="muted">
-            Latest: <bdi dir="ltr">{escapeInvisible(lastViolation)}</bdi>
+            Latest: <ClientText text={lastViolation} />
           </div>
         </>
       ),
   },
 ];
+
+/** Shows text that a client chose, which may be long or contain invisible characters. */
+function ClientText({ text }: { text: string }) {
+  return (
+    <bdi className="name" dir="ltr">
+      {escapeInvisible(text)}
+    </bdi>
+  );
+}
 
 /** Lists the principals that the nodes saw publish to a stream or consume it. */
 export function ClientsPanel({ source }: { source: StreamRef }) {

@@ -2,7 +2,12 @@ import { getRouteApi, Link } from '@tanstack/react-router';
 import { useMemo } from 'react';
 import { useRpcQuery } from '../../api/calls';
 import { usePages } from '../../api/pages';
-import { SchemaCompatibility, SchemaService, type SchemaVersion } from '../../gen/meridian/v1/schemas_pb';
+import {
+  SchemaCompatibility,
+  SchemaCompatibilityPolicy,
+  SchemaService,
+  type SchemaVersion,
+} from '../../gen/meridian/v1/schemas_pb';
 import { ChoiceField } from '../../ui/choice-field';
 import { CommandLine } from '../../ui/command-line';
 import { CopyButton } from '../../ui/copy-button';
@@ -90,7 +95,11 @@ function History({ source, subject, part }: { source: StreamRef; subject: string
         title={`Subject ${escapeInvisible(subject)}`}
         headerExtra={
           settings && (
-            <span className="muted">Compatibility: {SchemaCompatibility[settings.compatibility]}</span>
+            <span className="muted">
+              Compatibility: {SchemaCompatibility[settings.compatibility]}
+              {settings.compatibilityPolicy === SchemaCompatibilityPolicy.LENIENT &&
+                ' (lenient for JSON Schema)'}
+            </span>
           )
         }
       >

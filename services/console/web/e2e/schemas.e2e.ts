@@ -50,7 +50,7 @@ test('edits a contract, and shows violations, schema changes and decoded events'
   expect(cluster.run(['schema', 'contract', 'orders'])).toContain('checkout');
 
   cluster.run(['publish', 'orders', '--subject', 'orders-value'], '{"id":9007199254740993,"note":"gift"}\n');
-  cluster.run(['publish', 'orders'], 'no schema\n');
+  cluster.run(['publish', 'orders', '--text'], 'no schema\n');
   await page.getByRole('region', { name: 'Publishers and consumers' }).getByText('1 event').waitFor();
   await screenshot(page, 'contract');
   expect(await a11yViolations(page)).toEqual([]);

@@ -108,7 +108,7 @@ async fn json_is_validated_before_publishing_and_needs_no_id_to_be_consumed() {
     let (_node, client) = start().await;
     let schema = ValueSchema::<Order>::json(JSON).subject(":.staging:orders-value");
     let publisher = typed_publisher(&client, &schema).await;
-    let error = publisher.send(&order("a", Some(-1))).await.err().expect("a negative amount is invalid");
+    let error = publisher.send(&order("a", Some(-1))).await.expect_err("a negative amount is invalid");
     assert!(matches!(&error, TypedError::Encode { reason, .. } if reason.contains("$.cents")), "{error}");
     publisher.send(&order("b", Some(1))).await.unwrap().await.unwrap();
     publish_raw(&publisher, Event::new(r#"{"id": "c"}"#)).await;

@@ -16,7 +16,7 @@ const COLUMNS: Column<StreamClient>[] = [
     id: 'principal',
     header: 'Principal',
     cell: ({ principal }) =>
-      principal === '' ? <span className="muted">anonymous</span> : <ClientText text={principal} />,
+      principal === '' ? <span className="muted">anonymous</span> : escapeInvisible(principal),
   },
   {
     id: 'client',

@@ -132,8 +132,10 @@ pub async fn with_subject_suggestions<T>(
     match result {
         Err(error) if error.registry_code() == Some(SUBJECT_NOT_FOUND) => {
             let mut failure = to_failure(error);
-            let clause_end = failure.message.find([';', '\n']).unwrap_or(failure.message.len());
-            failure.message.insert_str(clause_end, &missing_subject_hint(admin, subject).await);
+            if !failure.message.contains("soft-deleted") {
+                let clause_end = failure.message.find([';', '\n']).unwrap_or(failure.message.len());
+                failure.message.insert_str(clause_end, &missing_subject_hint(admin, subject).await);
+            }
             Err(failure)
         }
         result => result.map_err(to_failure),

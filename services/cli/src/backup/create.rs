@@ -8,8 +8,8 @@ use meridian_terminal::{human, output};
 use serde_json::json;
 
 use super::{
-    LocationOutputArgs, RegionArgs, format_schema_count_suffix, format_streams, print_omissions, progress_printer, streams_json,
-    to_failure,
+    LocationOutputArgs, RegionArgs, format_schema_count_suffix, format_streams, print_omissions,
+    progress_printer, streams_json, to_failure,
 };
 
 /// `backup create`.

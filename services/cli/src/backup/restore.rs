@@ -11,7 +11,9 @@ use meridian_terminal::{human, output};
 use meridian_types::{StreamName, TenantName};
 use serde_json::{Value, json};
 
-use super::{LocationOutputArgs, RegionArgs, format_schema_count_suffix, print_omissions, progress_printer, to_failure};
+use super::{
+    LocationOutputArgs, RegionArgs, format_schema_count_suffix, print_omissions, progress_printer, to_failure,
+};
 use crate::{retention, stream};
 
 const METERING_RESTART_NOTICE: &str = "usage metering restarts from zero in this cluster. To see earlier usage and invoices, run `meridian \
@@ -282,11 +284,12 @@ fn print_plan(plan: &RestorePlan, as_json: bool) -> Outcome {
         StreamState::Conflict(reason) if skip_conflicts => format!("skip: {reason}"),
         StreamState::Conflict(reason) | StreamState::Damaged(reason) => format!("cannot restore: {reason}"),
     };
-    let can_restore = plan.schemas.conflicts.is_empty() && plan.streams.iter().all(|stream| match stream.state {
-        StreamState::Conflict(_) => skip_conflicts,
-        StreamState::Damaged(_) => false,
-        _ => true,
-    });
+    let can_restore = plan.schemas.conflicts.is_empty()
+        && plan.streams.iter().all(|stream| match stream.state {
+            StreamState::Conflict(_) => skip_conflicts,
+            StreamState::Damaged(_) => false,
+            _ => true,
+        });
     if as_json {
         let streams = plan.streams.iter().map(|stream| {
             json!({ "tenant": stream.tenant, "stream": stream.name, "events": stream.event_count, "what": state_to_json(&stream.state) })

@@ -13,7 +13,9 @@ pub(crate) async fn get_stream_contract(
     let (_, stream) = gateway.stream(request.stream.as_ref()).await?;
     let catalog = gateway.catalog().state();
     let contract = catalog.schemas().tenant(stream.tenant).contract(stream.id);
-    Ok(v1::GetStreamContractResponse { contract: Some(contract.map(|stored| (**stored).clone()).unwrap_or_default()) })
+    Ok(v1::GetStreamContractResponse {
+        contract: Some(contract.map(|stored| (**stored).clone()).unwrap_or_default()),
+    })
 }
 
 /// The store validates the contract. Its subjects need not exist yet, because serializers can register them on first use.

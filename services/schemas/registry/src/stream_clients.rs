@@ -31,7 +31,9 @@ pub(crate) async fn list_stream_clients(
     for (node, region, report) in reports {
         match report {
             Ok(report) => {
-                clients.extend(report.into_iter().map(|client| v1::StreamClient { region: region.clone(), ..client }));
+                clients.extend(
+                    report.into_iter().map(|client| v1::StreamClient { region: region.clone(), ..client }),
+                );
             }
             Err(_) => unreachable_nodes.push(format!("{node} ({region})")),
         }
@@ -69,14 +71,15 @@ mod tests {
 
     #[test]
     fn merges_rows_of_one_client_within_a_region() {
-        let row = |publishes, region: &str, last_seen_ms, violations, last_violation: &str| v1::StreamClient {
-            publishes,
-            region: region.to_owned(),
-            last_seen_ms,
-            violations,
-            last_violation: last_violation.to_owned(),
-            ..v1::StreamClient::default()
-        };
+        let row =
+            |publishes, region: &str, last_seen_ms, violations, last_violation: &str| v1::StreamClient {
+                publishes,
+                region: region.to_owned(),
+                last_seen_ms,
+                violations,
+                last_violation: last_violation.to_owned(),
+                ..v1::StreamClient::default()
+            };
         let rows = vec![
             row(false, "eu", 9, 0, ""),
             row(true, "us", 1, 2, "old"),
@@ -84,6 +87,9 @@ mod tests {
             row(true, "us", 3, 0, ""),
             row(true, "us", 2, 5, "new"),
         ];
-        assert_eq!(merge(rows), [row(true, "eu", 4, 0, ""), row(true, "us", 3, 7, "new"), row(false, "eu", 9, 0, "")]);
+        assert_eq!(
+            merge(rows),
+            [row(true, "eu", 4, 0, ""), row(true, "us", 3, 7, "new"), row(false, "eu", 9, 0, "")]
+        );
     }
 }

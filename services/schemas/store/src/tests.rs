@@ -32,7 +32,13 @@ fn schema(key: u8, references: &[(&str, u32)]) -> v1::StoredSchema {
 }
 
 fn row(subject: &str, version: u32, id: u32, schema: v1::StoredSchema) -> v1::StoredSchemaVersion {
-    v1::StoredSchemaVersion { subject: subject.into(), version, id, schema: Some(schema), ..Default::default() }
+    v1::StoredSchemaVersion {
+        subject: subject.into(),
+        version,
+        id,
+        schema: Some(schema),
+        ..Default::default()
+    }
 }
 
 fn command(tenant: TenantId, change: Change) -> v1::SchemaCommand {
@@ -97,8 +103,8 @@ impl Registry {
     }
 
     fn deletion(&self, name: &str, version: Option<u32>, permanent: bool) -> Result<Change, ErrorCode> {
-        let versions =
-            versions_to_delete(self.schemas(), &subject(name), version, permanent).map_err(|error| error.code)?;
+        let versions = versions_to_delete(self.schemas(), &subject(name), version, permanent)
+            .map_err(|error| error.code)?;
         Ok(Change::Delete(v1::SchemaDeletion {
             subject: name.into(),
             version,
@@ -120,8 +126,11 @@ impl Registry {
     }
 
     fn configure(&mut self, level: &str, settings: v1::SchemaSettings) -> Result<u32, ErrorCode> {
-        let update =
-            v1::UpdateSchemaSettingsRequest { subject: level.into(), settings: Some(settings), ..Default::default() };
+        let update = v1::UpdateSchemaSettingsRequest {
+            subject: level.into(),
+            settings: Some(settings),
+            ..Default::default()
+        };
         Ok(self.apply(Change::UpdateSettings(update))?.changes)
     }
 
@@ -229,7 +238,8 @@ fn dependencies_are_listed_once_and_after_their_own() {
     let (_, id) = registry.register(":.x:top", schema(4, &[("right", 1), ("left", 1)])).unwrap();
     let schemas = registry.schemas();
     let dependencies = schemas.dependencies(&schemas.schema(".x", id).unwrap().references);
-    let texts: Vec<(&str, &str)> = dependencies.into_iter().map(|(name, schema)| (name, &*schema.text)).collect();
+    let texts: Vec<(&str, &str)> =
+        dependencies.into_iter().map(|(name, schema)| (name, &*schema.text)).collect();
     assert_eq!(texts, [(":.:base", "schema 1"), ("left", "schema 2"), ("right", "schema 3")]);
 }
 
@@ -240,12 +250,14 @@ fn settings_are_inherited_field_by_field() {
     assert_eq!(registry.configure(":.:", compatibility(SchemaCompatibility::Full)), Ok(0));
     registry.configure(":.x:", v1::SchemaSettings { normalize: Some(true), ..Default::default() }).unwrap();
     registry.configure(":.x:a", compatibility(SchemaCompatibility::None)).unwrap();
-    let summary = |level: &str| (registry.effective(level).compatibility(), registry.effective(level).normalize());
+    let summary =
+        |level: &str| (registry.effective(level).compatibility(), registry.effective(level).normalize());
     assert_eq!(summary("a"), (SchemaCompatibility::Full, false));
     assert_eq!(summary(":.x:b"), (SchemaCompatibility::Full, true));
     assert_eq!(summary(":.x:a"), (SchemaCompatibility::None, true));
 
-    let clear = v1::UpdateSchemaSettingsRequest { subject: ":.x:a".into(), clear_config: true, ..Default::default() };
+    let clear =
+        v1::UpdateSchemaSettingsRequest { subject: ":.x:a".into(), clear_config: true, ..Default::default() };
     let reply = registry.apply(Change::UpdateSettings(clear)).unwrap();
     assert_eq!(reply.previous_settings, Some(compatibility(SchemaCompatibility::None)));
     assert_eq!(registry.schemas().all_settings().map(|(key, _)| key).collect::<Vec<_>>(), ["", ":.x:"]);
@@ -261,7 +273,10 @@ fn read_only_modes_block_changes() {
     assert_eq!(registry.register("a", schema(1, &[])), Ok((1, 1)));
     assert_eq!(registry.register("a", schema(2, &[])), Err(ErrorCode::NotPermitted));
     assert_eq!(registry.delete("a", None, false), Err(ErrorCode::NotPermitted));
-    assert_eq!(registry.configure("a", compatibility(SchemaCompatibility::None)), Err(ErrorCode::NotPermitted));
+    assert_eq!(
+        registry.configure("a", compatibility(SchemaCompatibility::None)),
+        Err(ErrorCode::NotPermitted)
+    );
 
     registry.configure("a", mode(SchemaMode::ReadWrite)).unwrap();
     assert_eq!(registry.register("a", schema(2, &[])), Ok((2, 2)));
@@ -273,7 +288,8 @@ fn read_only_modes_block_changes() {
 fn only_import_mode_accepts_an_id() {
     let mut registry = Registry::default();
     let register_with = |registry: &mut Registry, key: u8, id: u32, version: u32| {
-        let registration = v1::SchemaRegistration { id, version, ..registry.registration("b", schema(key, &[])) };
+        let registration =
+            v1::SchemaRegistration { id, version, ..registry.registration("b", schema(key, &[])) };
         registry.propose(registration)
     };
     registry.register("a", schema(1, &[])).unwrap();
@@ -324,7 +340,10 @@ fn copied_versions_bring_an_older_store_up_to_date() {
     let mut registry = Registry::default();
     registry.register("a", schema(1, &[])).unwrap();
     let mut copy = registry.0.clone();
-    registry.0.apply(command(TenantId(2), import(vec![row("x", 1, 1, schema(9, &[]))])), Timestamp(7)).unwrap();
+    registry
+        .0
+        .apply(command(TenantId(2), import(vec![row("x", 1, 1, schema(9, &[]))])), Timestamp(7))
+        .unwrap();
     registry.purge("a");
     registry.apply(import(vec![row("a", 1, 1, schema(2, &[]))])).unwrap();
     registry.register("b", schema(3, &[("a", 1)])).unwrap();
@@ -340,8 +359,10 @@ fn copied_versions_bring_an_older_store_up_to_date() {
 #[test]
 fn contracts_are_validated_and_removed_with_their_stream() {
     let mut registry = Registry::default();
-    let put = |contract| Change::PutContract(v1::StoredStreamContract { stream_id: 5, contract: Some(contract) });
-    let contract = v1::StreamContract { owner: "shop".into(), value_subject: "*".into(), ..Default::default() };
+    let put =
+        |contract| Change::PutContract(v1::StoredStreamContract { stream_id: 5, contract: Some(contract) });
+    let contract =
+        v1::StreamContract { owner: "shop".into(), value_subject: "*".into(), ..Default::default() };
     assert_eq!(registry.apply(put(contract.clone())).unwrap().changes, 1);
     assert_eq!(registry.apply(put(contract.clone())).unwrap().changes, 0);
     assert_eq!(**registry.schemas().contract(StreamId(5)).unwrap(), contract);
@@ -351,7 +372,10 @@ fn contracts_are_validated_and_removed_with_their_stream() {
         v1::StreamContract { key_enforcement: 9, ..Default::default() },
         v1::StreamContract { key_subject: ":.x:".into(), ..Default::default() },
     ] {
-        assert_eq!(registry.apply(put(invalid)).unwrap_err().reason(), meridian_wire::Reason::InvalidArgument);
+        assert_eq!(
+            registry.apply(put(invalid)).unwrap_err().reason(),
+            meridian_wire::Reason::InvalidArgument
+        );
     }
     registry.0.remove_stream(TENANT, StreamId(5));
     assert_eq!(registry.0, SchemaStore::default());

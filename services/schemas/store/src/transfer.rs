@@ -66,7 +66,9 @@ pub fn import_batches(versions: &[SchemaVersion]) -> Vec<Vec<SchemaVersion>> {
     for version in with_references(versions, |_| true) {
         bytes += version.encoded_len();
         match batches.last_mut() {
-            Some(batch) if bytes <= MAX_BATCH_BYTES && batch.len() < MAX_BATCH_VERSIONS => batch.push(version),
+            Some(batch) if bytes <= MAX_BATCH_BYTES && batch.len() < MAX_BATCH_VERSIONS => {
+                batch.push(version)
+            }
             _ => {
                 bytes = version.encoded_len();
                 batches.push(vec![version]);
@@ -146,7 +148,14 @@ mod tests {
             |target: &&str| SchemaReference { name: "n".into(), subject: (*target).into(), version: 1 };
         let references = targets.iter().map(to_reference).collect();
         let schema = Some(SchemaDefinition { text: text.into(), references, ..Default::default() });
-        SchemaVersion { subject: subject.into(), version: 1, id, guid: text.into(), schema, ..Default::default() }
+        SchemaVersion {
+            subject: subject.into(),
+            version: 1,
+            id,
+            guid: text.into(),
+            schema,
+            ..Default::default()
+        }
     }
 
     fn subjects(versions: &[SchemaVersion]) -> Vec<&str> {
@@ -168,16 +177,21 @@ mod tests {
 
     #[test]
     fn splits_batches_by_count_and_size() {
-        let sizes = |versions: &[SchemaVersion]| import_batches(versions).iter().map(Vec::len).collect::<Vec<_>>();
+        let sizes =
+            |versions: &[SchemaVersion]| import_batches(versions).iter().map(Vec::len).collect::<Vec<_>>();
         let small: Vec<_> = (1..=450).map(|id| version(&format!("s{id}"), id, "", &[])).collect();
         assert_eq!(sizes(&small), [200, 200, 50]);
         let large = "x".repeat(MAX_BATCH_BYTES);
-        assert_eq!(sizes(&[version("a", 1, "", &[]), version("b", 2, &large, &[]), version("c", 3, "", &[])]), [1, 1, 1]);
+        assert_eq!(
+            sizes(&[version("a", 1, "", &[]), version("b", 2, &large, &[]), version("c", 3, "", &[])]),
+            [1, 1, 1]
+        );
     }
 
     #[test]
     fn adds_missing_versions_and_reports_ids_with_other_schemas() {
-        let source = [version("a", 1, "one", &[]), version("b", 2, "two", &[]), version(":.x:a", 2, "three", &[])];
+        let source =
+            [version("a", 1, "one", &[]), version("b", 2, "two", &[]), version(":.x:a", 2, "three", &[])];
         let transfer = Transfer::plan(&source, &[version("a", 1, "one", &[])]);
         assert_eq!((subjects(&transfer.additions), transfer.mismatches.len()), (vec![":.x:a", "b"], 0));
         let transfer = Transfer::plan(&source, &[version("other", 2, "four", &[])]);

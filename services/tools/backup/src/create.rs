@@ -311,7 +311,9 @@ pub async fn create(
     for tenant in &tenants {
         tenant_admins.push((tenant.clone(), tenant_client(client, tenant, idle_timeout)?.admin()));
     }
-    let schemas = Box::pin(schemas::back_up(tenant_admins, &mut streams, previous_backup.schemas, is_full_backup)).await?;
+    let schemas =
+        Box::pin(schemas::back_up(tenant_admins, &mut streams, previous_backup.schemas, is_full_backup))
+            .await?;
     let manifest = Manifest {
         number: backup_number,
         cluster: topology.cluster_uuid.clone(),

@@ -197,7 +197,9 @@ fn encode_message<S: serde::Serializer, T: Message>(message: &T, serializer: S) 
     serializer.serialize_str(&STANDARD.encode(message.encode_to_vec()))
 }
 
-fn decode_message<'a, D: serde::Deserializer<'a>, T: Message + Default>(deserializer: D) -> Result<T, D::Error> {
+fn decode_message<'a, D: serde::Deserializer<'a>, T: Message + Default>(
+    deserializer: D,
+) -> Result<T, D::Error> {
     let bytes = STANDARD.decode(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)?;
     T::decode(bytes.as_slice()).map_err(serde::de::Error::custom)
 }

@@ -597,7 +597,9 @@ pub async fn restore(
         let is_left_unchanged = plan.skips_conflicts && stream.state == StreamState::Complete;
         if summary.stream_count > stream_count_before && !is_left_unchanged {
             let client = tenant_client(client, &stream.tenant, idle_timeout)?;
-            summary.rejection_messages.extend(Box::pin(restore_contract(&client, stream_entry, &stream.name)).await?);
+            summary
+                .rejection_messages
+                .extend(Box::pin(restore_contract(&client, stream_entry, &stream.name)).await?);
         }
         if summary.stream_count > stream_count_before && !stream_entry.groups.is_empty() {
             let mut end = tenant_client(client, &stream.tenant, idle_timeout)?.latest(&stream.name).await?;

@@ -11,12 +11,12 @@ use meridian_schema_store::{Transfer, import_batches, split_context, with_refere
 use meridian_sdk::{Client, SdkError, v1};
 use uuid::Uuid;
 
+use crate::BackupError;
 use crate::archive::Archive;
+use crate::create::tenant_client;
 use crate::manifest::{Encoded, SchemaRegistry, StreamEntry};
 use crate::merge::MergedBatches;
 use crate::schemas::{read_contract, read_registry};
-use crate::BackupError;
-use crate::create::tenant_client;
 
 /// Maximum number of conflicting ids that are listed for a tenant.
 const MAX_LISTED_CONFLICTS: usize = 10;
@@ -64,7 +64,8 @@ impl SchemaPlan {
             existing => existing?,
         };
         let Some(existing) = existing else {
-            self.conflicts.push(format!("{tenant}: the cluster has no schema registry; upgrade it to release 0.3.0"));
+            self.conflicts
+                .push(format!("{tenant}: the cluster has no schema registry; upgrade it to release 0.3.0"));
             return Ok(());
         };
         let mut transfer = Transfer::plan(&saved.versions, &existing.versions);
@@ -74,7 +75,8 @@ impl SchemaPlan {
                 let selected = select_versions(&saved.versions, archive, &streams).await?;
                 transfer = Transfer::plan(&selected, &existing.versions);
             }
-            let subjects: BTreeSet<&String> = transfer.additions.iter().map(|version| &version.subject).collect();
+            let subjects: BTreeSet<&String> =
+                transfer.additions.iter().map(|version| &version.subject).collect();
             saved.settings.retain(|level, _| subjects.contains(level));
         }
         self.conflicts.extend(transfer.mismatches.iter().take(MAX_LISTED_CONFLICTS).map(|version| {
@@ -92,7 +94,11 @@ impl SchemaPlan {
     }
 
     /// Adds the versions and the settings. Returns a message for each setting that the cluster rejects.
-    pub(crate) async fn run(&self, client: &Client, idle_timeout: Duration) -> Result<Vec<String>, BackupError> {
+    pub(crate) async fn run(
+        &self,
+        client: &Client,
+        idle_timeout: Duration,
+    ) -> Result<Vec<String>, BackupError> {
         let mut rejections = Vec::new();
         for (tenant, missing) in &self.missing_by_tenant {
             let admin = tenant_client(client, tenant, idle_timeout)?.admin();
@@ -109,7 +115,8 @@ impl SchemaPlan {
                 };
                 match admin.update_schema_settings(request).await {
                     Err(SdkError::Refused(reason)) => {
-                        rejections.push(format!("cannot restore a schema setting of tenant {tenant}: {reason}"));
+                        rejections
+                            .push(format!("cannot restore a schema setting of tenant {tenant}: {reason}"));
                     }
                     Err(error) => return Err(error.into()),
                     Ok(_) => {}
@@ -142,7 +149,8 @@ async fn select_versions(
         }
     }
     // An id is looked up in the default context and in the contexts of the streams' subjects.
-    let contexts: BTreeSet<&str> = subjects.iter().map(|subject| split_context(subject).0).chain(["."]).collect();
+    let contexts: BTreeSet<&str> =
+        subjects.iter().map(|subject| split_context(subject).0).chain(["."]).collect();
     Ok(with_references(versions, |version| {
         let [id, guid] = ids_of(version);
         subjects.contains(&version.subject)
@@ -188,7 +196,8 @@ pub(crate) async fn find_contract_conflict(
     stream: &str,
 ) -> Result<Option<String>, BackupError> {
     let contract = read_contract(&client.admin(), stream).await?;
-    let is_enforced = !contract.report_only && (contract.key_enforcement != 0 || contract.value_enforcement != 0);
+    let is_enforced =
+        !contract.report_only && (contract.key_enforcement != 0 || contract.value_enforcement != 0);
     Ok(is_enforced.then(|| {
         format!(
             "the stream's contract could reject old events; suspend it during the restore with `meridian schema \

@@ -6,8 +6,8 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use meridian_schema_store::Transfer;
 use meridian_sdk::{Admin, SdkError, v1};
 
-use crate::manifest::{Encoded, SchemaRegistry, StreamEntry};
 use crate::BackupError;
+use crate::manifest::{Encoded, SchemaRegistry, StreamEntry};
 
 /// The number of contracts that are read concurrently.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
@@ -57,14 +57,17 @@ pub(crate) async fn back_up(
             registries.insert(tenant, earlier);
             continue;
         };
-        let (mut read_streams, carried_streams): (Vec<_>, Vec<_>) =
-            streams.iter_mut().filter(|entry| entry.tenant == tenant).partition(|entry| entry.as_of.is_none());
+        let (mut read_streams, carried_streams): (Vec<_>, Vec<_>) = streams
+            .iter_mut()
+            .filter(|entry| entry.tenant == tenant)
+            .partition(|entry| entry.as_of.is_none());
         if !is_full_backup || !carried_streams.is_empty() {
             keep_deleted_schemas(&mut current.versions, &earlier.versions);
         }
         registries.insert(tenant, current);
 
-        let lookups: Vec<_> = read_streams.iter().map(|entry| find_contract(&admin, entry.name.clone())).collect();
+        let lookups: Vec<_> =
+            read_streams.iter().map(|entry| find_contract(&admin, entry.name.clone())).collect();
         let contracts: Vec<_> = stream::iter(lookups).buffered(MAX_CONCURRENT_REQUESTS).try_collect().await?;
         for (entry, contract) in read_streams.iter_mut().zip(contracts) {
             entry.contract = contract.map(Encoded);

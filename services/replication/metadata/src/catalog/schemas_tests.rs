@@ -18,7 +18,8 @@ fn import(key: u8) -> SchemaChange {
         guid: vec![key; 16].into(),
         ..Default::default()
     });
-    let row = v1::StoredSchemaVersion { subject: "a".into(), version: 1, id: 1, schema, ..Default::default() };
+    let row =
+        v1::StoredSchemaVersion { subject: "a".into(), version: 1, id: 1, schema, ..Default::default() };
     SchemaChange::ImportVersions(v1::SchemaImport { versions: vec![row] })
 }
 
@@ -34,7 +35,10 @@ fn commands_need_the_feature_level_and_a_tenant_and_are_applied_once() {
     let mut catalog = bootstrapped_catalog();
     let command = |tenant, key| command_at(5, schema_change(tenant, import(key)));
     catalog.feature_level = FeatureLevel::Billing.number();
-    assert_eq!(error_code(apply(&mut catalog, &command(TenantId::DEFAULT, 1))), CatalogErrorCode::FeatureLevel);
+    assert_eq!(
+        error_code(apply(&mut catalog, &command(TenantId::DEFAULT, 1))),
+        CatalogErrorCode::FeatureLevel
+    );
     assert_eq!(v1::CatalogState::decode(catalog.to_bytes()).unwrap().schemas, None);
     catalog.feature_level = FeatureLevel::V0_3.number();
     assert_eq!(error_code(apply(&mut catalog, &command(TenantId(77), 1))), CatalogErrorCode::TenantNotFound);
@@ -65,7 +69,10 @@ fn contracts_are_deleted_with_their_stream_and_schemas_with_their_tenant() {
     let stream = catalog.stream_by_name(tenant, &name).unwrap().id;
     let put_contract = |tenant| {
         let contract = Some(v1::StreamContract { owner: "sales".into(), ..Default::default() });
-        schema_change(tenant, SchemaChange::PutContract(v1::StoredStreamContract { stream_id: stream.0, contract }))
+        schema_change(
+            tenant,
+            SchemaChange::PutContract(v1::StoredStreamContract { stream_id: stream.0, contract }),
+        )
     };
     assert_eq!(error_code(commit(&mut catalog, put_contract(shop))), CatalogErrorCode::StreamNotFound);
     commit(&mut catalog, put_contract(tenant)).unwrap();

@@ -23,9 +23,7 @@ var (
 	schemaModes           = namesOf[v1.SchemaMode](v1.SchemaMode_value, "SCHEMA_MODE_")
 )
 
-type schemaConfigResource struct {
-	rowResource[schemaConfigModel, v1.SchemaSettings, *schemaConfigModel]
-}
+type schemaConfigResource = rowResource[schemaConfigModel, v1.SchemaSettings, *schemaConfigModel]
 
 type schemaConfigModel struct {
 	Tenant        types.String `tfsdk:"tenant"`

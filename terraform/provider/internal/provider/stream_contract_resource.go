@@ -26,9 +26,7 @@ var enforcements = enumNames[v1.SchemaEnforcement]{
 	"payload": v1.SchemaEnforcement_SCHEMA_ENFORCEMENT_PAYLOAD,
 }
 
-type contractResource struct {
-	rowResource[contractModel, v1.StreamContract, *contractModel]
-}
+type contractResource = rowResource[contractModel, v1.StreamContract, *contractModel]
 
 type contractModel struct {
 	Tenant           types.String `tfsdk:"tenant"`

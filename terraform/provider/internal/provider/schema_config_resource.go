@@ -23,7 +23,12 @@ var (
 	schemaModes           = namesOf[v1.SchemaMode](v1.SchemaMode_value, "SCHEMA_MODE_")
 )
 
-type schemaConfigResource = rowResource[schemaConfigModel, v1.SchemaSettings, *schemaConfigModel]
+type schemaConfigResource struct {
+	rowResource[schemaConfigModel, v1.SchemaSettings, *schemaConfigModel]
+}
+
+// Staticcheck does not see a use in the type arguments of an embedded field.
+var _ schemaConfigModel
 
 type schemaConfigModel struct {
 	Tenant        types.String `tfsdk:"tenant"`

@@ -26,7 +26,12 @@ var enforcements = enumNames[v1.SchemaEnforcement]{
 	"payload": v1.SchemaEnforcement_SCHEMA_ENFORCEMENT_PAYLOAD,
 }
 
-type contractResource = rowResource[contractModel, v1.StreamContract, *contractModel]
+type contractResource struct {
+	rowResource[contractModel, v1.StreamContract, *contractModel]
+}
+
+// Staticcheck does not see a use in the type arguments of an embedded field.
+var _ contractModel
 
 type contractModel struct {
 	Tenant           types.String `tfsdk:"tenant"`

@@ -40,7 +40,7 @@ impl ImportReporter {
 
     pub fn on_progress(&mut self, progress: ImportProgress) -> Result<(), Failure> {
         if self.last_error.take().is_some() {
-            eprintln!("meridian: Kafka is reachable again");
+            eprintln!("meridian: the source is reachable again");
         }
         if self.as_json {
             if self.last_progress.as_ref() != Some(&progress) {

@@ -94,12 +94,10 @@ impl Snapshot {
         let reads: Vec<_> = levels.iter().map(|level| self.read_config(registry, level)).collect();
         let configs: Vec<Config> =
             stream::iter(reads).buffered(MAX_CONCURRENT_SUBJECTS).try_collect().await?;
+        let mut versions: Vec<_> = versions.into_iter().flatten().collect();
+        resolve_latest_references(&mut versions);
         Ok(Self {
-            versions: versions
-                .into_iter()
-                .flatten()
-                .map(|version| (version_key(&version), version))
-                .collect(),
+            versions: versions.into_iter().map(|version| (version_key(&version), version)).collect(),
             configs: levels.into_iter().zip(configs).collect(),
         })
     }
@@ -140,6 +138,21 @@ impl Snapshot {
         };
         let response: Option<Value> = registry.get(&path).await?;
         to_config(level, &response.unwrap_or_default())
+    }
+}
+
+/// Replaces each reference to "the latest version", which some registries store as -1, with that version's number.
+fn resolve_latest_references(versions: &mut [v1::SchemaVersion]) {
+    let mut live_keys: Vec<VersionKey> =
+        versions.iter().filter(|version| !version.deleted).map(version_key).collect();
+    live_keys.sort();
+    let latest_by_subject: BTreeMap<String, u32> = live_keys.into_iter().collect();
+    for version in versions {
+        let targets = referenced_versions(version);
+        let references = version.schema.iter_mut().flat_map(|schema| &mut schema.references);
+        for (reference, (subject, _)) in references.zip(targets).filter(|(_, (_, number))| *number == 0) {
+            reference.version = latest_by_subject.get(&subject).copied().unwrap_or_default();
+        }
     }
 }
 
@@ -268,6 +281,19 @@ mod tests {
         let schema = version.schema.unwrap();
         assert_eq!((version.id, version.version, schema.format()), (7, 2, v1::SchemaFormat::Json));
         assert_eq!(schema.metadata_json, r#"{"properties":{"owner":"shop"}}"#);
+    }
+
+    #[test]
+    fn resolves_a_reference_to_the_latest_version() {
+        let version = |subject, number, references| {
+            let response = json!({"id": number, "schema": "{}", "references": references});
+            to_version(subject, number, serde_json::from_value(response).unwrap()).unwrap()
+        };
+        let reference = json!([{"name": "Money", "subject": "money", "version": -1}]);
+        let mut versions =
+            [version("a", 1, reference), version("money", 2, json!([])), version("money", 1, json!([]))];
+        resolve_latest_references(&mut versions);
+        assert_eq!(referenced_versions(&versions[0]), [("money".to_owned(), 2)]);
     }
 
     #[test]

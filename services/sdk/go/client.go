@@ -8,7 +8,9 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"net/url"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
@@ -390,6 +392,8 @@ func (c *Client) newConnection(to endpoint, windowBytes int32) (*grpc.ClientConn
 		grpc.WithChainUnaryInterceptor(c.bootstrapPin.interceptCall),
 		grpc.WithChainStreamInterceptor(c.bootstrapPin.interceptStream),
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(maxMessageBytes)),
+		// A stream's list of clients shows this name. Header values must be ASCII.
+		grpc.WithUserAgent(url.PathEscape(filepath.Base(os.Args[0]))),
 		grpc.WithInitialWindowSize(windowBytes),
 		grpc.WithInitialConnWindowSize(windowBytes),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveInterval, Timeout: keepaliveTimeout}),

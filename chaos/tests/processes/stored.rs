@@ -57,7 +57,8 @@ fn enable_fast_retention(cluster_dir: &Path) {
     for file in files.filter(|file| file.exists()) {
         let config_toml = std::fs::read_to_string(&file).expect("node.toml is readable");
         let mut table: toml::Table = config_toml.parse().expect("node.toml is valid TOML");
-        let storage = table["storage"].as_table_mut().expect("a section");
+        let storage = table.entry("storage").or_insert(toml::Table::new().into());
+        let storage = storage.as_table_mut().expect("a section");
         storage.insert("retention_check_every".to_owned(), "100ms".into());
         storage.insert("dropped_leaves_within".to_owned(), "0s".into());
         std::fs::write(&file, table.to_string()).expect("node.toml is writable");

@@ -188,6 +188,19 @@ async fn audits_every_change_when_requested_and_when_completed() {
     let _ = owner.call_unary("LinkService/UpdateLink", v1::UpdateLinkRequest::default()).await;
     let restore_request = v1::RestoreRegionRequest { region: "mars".into(), ..Default::default() };
     let _ = owner.call_unary("ClusterService/RestoreRegion", restore_request).await;
+    let (tenant, subject) = (|| "default".to_owned(), || "orders-value".to_owned());
+    let register_request =
+        v1::RegisterSchemaRequest { tenant: tenant(), subject: subject(), ..Default::default() };
+    let _ = owner.call_unary("SchemaService/RegisterSchema", register_request).await;
+    let import_request = v1::ImportSchemasRequest { tenant: tenant(), ..Default::default() };
+    let _ = owner.call_unary("SchemaService/ImportSchemas", import_request).await;
+    let delete_request =
+        v1::DeleteSchemaVersionsRequest { tenant: tenant(), subject: subject(), ..Default::default() };
+    let _ = owner.call_unary("SchemaService/DeleteSchemaVersions", delete_request).await;
+    let settings_request = v1::UpdateSchemaSettingsRequest { tenant: tenant(), ..Default::default() };
+    let _ = owner.call_unary("SchemaService/UpdateSchemaSettings", settings_request).await;
+    let contract_request = v1::PutStreamContractRequest { stream: orders_stream_ref(), contract: None };
+    let _ = owner.call_unary("SchemaService/PutStreamContract", contract_request).await;
     for billing_call in CALLS.iter().filter(|call| call.is_change && call.path.contains("BillingService")) {
         // `WhoAmIRequest` has no fields, so its encoding is empty and is valid as the request of any RPC.
         let _ = owner

@@ -146,6 +146,6 @@ async fn publisher_role_can_use_a_registered_schema() {
     assert_eq!(registry_code(&owner, avro(AVRO_V2).require_registered()).await, Some(40403));
     assert_eq!(registry_code(&owner, avro(r#""long""#)).await, Some(409));
 
-    let key = create_service_account(&owner_admin(&node), "shop", &[("publisher", "default")]).await;
+    let key = create_service_account(&owner_admin(&node), "shop", &[("publisher", "default/*")]).await;
     assert_eq!(registry_code(&client_with_key(&node, &key), avro(AVRO_V1)).await, None);
 }

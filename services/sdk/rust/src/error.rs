@@ -68,10 +68,8 @@ impl SdkError {
     /// If the schema registry rejected the request, returns the `error_code` of its REST API, such as 40401 for an
     /// unknown subject or 409 for an incompatible schema.
     pub fn registry_code(&self) -> Option<u32> {
-        match self {
-            Self::Refused(error) => error.metadata.get("registry_code")?.parse().ok(),
-            _ => None,
-        }
+        let Self::Refused(error) = self else { return None };
+        error.metadata.get("registry_code")?.parse().ok()
     }
 }
 

@@ -10,8 +10,7 @@ use crate::{Admin, SdkError};
 
 type SchemaClient = SchemaServiceClient<Channel>;
 
-/// Maximum size of a response. It is large because a schema arrives with all of its dependencies, and an AsyncAPI
-/// document with the schemas of all streams.
+/// Maximum size of a response, which can hold a schema with its dependencies, or the schemas of all streams.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 /// Generates a method for each RPC whose request has a `tenant`.

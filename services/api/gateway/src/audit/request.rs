@@ -501,10 +501,17 @@ mod tests {
     #[test]
     fn create_and_delete_calls_report_noops() {
         /// Methods whose empty response does not mean that nothing changed. `CreateApiKey` always creates a key,
-        /// `DeleteStream` and `DeleteGroup` fail if the target is missing, `CreateGroup` reports a no-op through
-        /// `existed`, and no-ops of `PutQueue` are not detected.
-        const NO_OP_EXEMPT_METHODS: [&str; 5] =
-            ["CreateApiKey", "DeleteStream", "CreateGroup", "DeleteGroup", "PutQueue"];
+        /// `DeleteStream`, `DeleteGroup` and `DeleteSchemaVersions` fail if the target is missing, `CreateGroup` reports
+        /// a no-op through `existed`, and no-ops of `PutQueue` and `PutStreamContract` are not detected.
+        const NO_OP_EXEMPT_METHODS: [&str; 7] = [
+            "CreateApiKey",
+            "DeleteStream",
+            "CreateGroup",
+            "DeleteGroup",
+            "DeleteSchemaVersions",
+            "PutQueue",
+            "PutStreamContract",
+        ];
         for call in CALLS.iter().filter(|call| call.is_change) {
             let verbs = [
                 "Create",
@@ -516,6 +523,8 @@ mod tests {
                 "SetHome",
                 "SetShardCount",
                 "UpdateLink",
+                "RegisterSchema",
+                "ImportSchemas",
             ];
             let has_mutating_verb = verbs.iter().any(|verb| call.method().starts_with(verb));
             // An empty response decodes with every flag false, which means "nothing changed" only for methods that

@@ -123,7 +123,7 @@ pub(super) struct Partition<W> {
     pub(super) closed_batches: VecDeque<PendingBatch<W>>,
     open_batch: Option<PendingBatch<W>>,
     /// Whether sending of new batches is suspended because the stream's partition count is changing.
-    is_draining: bool,
+    pub(super) is_draining: bool,
     /// The number of requests awaiting a response. While any request is outstanding, no batch is resent or sent to a
     /// different node.
     pub(super) outstanding_requests: usize,
@@ -139,7 +139,7 @@ pub(super) struct Partition<W> {
     /// Sending resumes after this time, once all outstanding requests have a response.
     paused_until: Option<Instant>,
     /// Set when the stream was deleted. Nothing is sent until all outstanding requests have a response.
-    is_stream_gone: bool,
+    pub(super) is_stream_gone: bool,
     /// The number of rejections since the last acknowledgement, used for the backoff.
     pub(super) consecutive_rejections: u32,
     last_used_at: Instant,
@@ -512,11 +512,6 @@ impl<W: Waiters> Partition<W> {
     pub(super) fn mark_not_stored_from(&mut self, sequence: Sequence) {
         let later_batches = self.sequenced_batches.iter_mut().skip_while(|batch| batch.sequence != sequence);
         later_batches.for_each(|batch| batch.state = BatchState::NotStored);
-    }
-
-    /// Lets the partition send again after it was drained.
-    pub(super) fn stop_draining(&mut self) {
-        (self.is_stream_gone, self.is_draining) = (false, false);
     }
 
     /// Removes and returns, in order, all batches that are not stored. If any of these batches has a sequence number,

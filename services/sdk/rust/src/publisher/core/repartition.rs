@@ -74,7 +74,7 @@ impl<W: Waiters> PublisherCore<W> {
         self.settings.partitions = recreated_stream.as_ref().map_or(self.partitions(), |new| new.partitions);
         let partition_count = self.settings.partitions as usize;
         let reclaim_batches = |(index, partition): (usize, &mut Partition<W>)| {
-            partition.stop_draining();
+            (partition.is_stream_gone, partition.is_draining) = (false, false);
             partition.reclaim().into_iter().map(move |batch| (index, batch)).collect::<Vec<_>>()
         };
         let batches: Vec<_> = self.partitions.iter_mut().enumerate().flat_map(reclaim_batches).collect();

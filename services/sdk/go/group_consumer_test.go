@@ -223,11 +223,15 @@ func TestGroupManualCommit(t *testing.T) {
 		}
 		group.add(0, "3")
 		advanceTime(time.Second)
-		group.update(func() { group.owners[0].epoch, group.generation = 2, group.generation+1 })
+		// The waiting heartbeat is not woken, so that the commit is the first call to learn of the loss.
+		group.mu.Lock()
+		group.owners[0].epoch, group.generation = 2, group.generation+1
+		group.mu.Unlock()
 		var lost *LostError
 		if err := worker.consumer.Commit(t.Context()); !errors.As(err, &lost) || !slices.Equal(lost.Partitions, []uint32{0}) {
 			t.Errorf("%v", err)
 		}
+		group.update(func() {})
 		advanceTime(time.Second)
 		if err := worker.consumer.CommitEvent(t.Context(), events[3]); !errors.As(err, &lost) {
 			t.Errorf("%v", err)

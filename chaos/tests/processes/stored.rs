@@ -502,5 +502,7 @@ fn data_with_schemas_opens() {
     let _ = cluster.run_cli(&["schema", "register", "next", file]).assert_success();
     let _ = cluster.run_cli(&["schema", "get", "--id", "7"]).assert_success();
     let _ = cluster.run_cli(&["schema", "get", "--id", "6"]).failed_with(&["schema 6"]);
-    let _ = cluster.run_cli(&["publish", "orders", "--text", "--file", file]).failed_with(&["BAD_BATCH"]);
+    let _ = cluster
+        .run_cli(&["publish", "orders", "--text", "--file", file, "--region", "us"])
+        .failed_with(&["BAD_BATCH"]);
 }

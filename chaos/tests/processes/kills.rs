@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use meridian_chaos::{ClusterSetup, Seed, TestCluster, consume, print_line};
@@ -15,6 +14,7 @@ use meridian_sdk::{Client, ClientOptions, Delivery, Event, PublisherOptions};
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::runtime::Runtime;
+use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
 /// Number of kills unless `MERIDIAN_KILLS` is set. Each kill takes almost a second, including the restart and
@@ -22,6 +22,9 @@ use tokio::task::JoinHandle;
 const DEFAULT_KILL_COUNT: u32 = 30;
 /// Number of kills after which the publishers stop, all events are checked and a new stream is created.
 const KILLS_PER_ROUND: u32 = 15;
+/// Number of bursts that a publisher may send for each kill, which takes at least a second. Without a limit, a slow
+/// machine publishes more during each verification, which makes the next verification slower still.
+const BURSTS_PER_KILL: usize = 100;
 const PARTITION_COUNT: u32 = 4;
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -42,23 +45,23 @@ struct AckPosition {
     offset: u64,
 }
 
-/// A task that publishes continuously until it is stopped.
+/// A task that publishes a burst of events for each permit, until it is stopped.
 struct PublisherTask {
-    stop_flag: Arc<AtomicBool>,
+    burst_permits: Arc<Semaphore>,
     task: JoinHandle<Vec<(String, AckPosition)>>,
 }
 
 impl PublisherTask {
     fn start(runtime: &Runtime, endpoint: &str, region: &str, stream: &str) -> Self {
-        let should_stop = Arc::new(AtomicBool::new(false));
+        let burst_permits = Arc::new(Semaphore::new(0));
         let (endpoint, region, stream) = (endpoint.to_owned(), region.to_owned(), stream.to_owned());
-        let task = runtime.spawn(publish(endpoint, region, stream, Arc::clone(&should_stop)));
-        Self { stop_flag: should_stop, task }
+        let task = runtime.spawn(publish(endpoint, region, stream, Arc::clone(&burst_permits)));
+        Self { burst_permits, task }
     }
 
     /// Stops publishing and returns every event sent, in order, with its acknowledged position.
     fn finish(self, runtime: &Runtime) -> Vec<(String, AckPosition)> {
-        self.stop_flag.store(true, Ordering::Relaxed);
+        self.burst_permits.close();
         runtime.block_on(self.task).expect("every event is acknowledged")
     }
 }
@@ -67,7 +70,7 @@ async fn publish(
     endpoint: String,
     region: String,
     stream: String,
-    stop: Arc<AtomicBool>,
+    burst_permits: Arc<Semaphore>,
 ) -> Vec<(String, AckPosition)> {
     let options = ClientOptions { retry_for: Duration::from_secs(60), ..ClientOptions::default() };
     let client = Client::connect(vec![endpoint], options).expect("an endpoint");
@@ -79,7 +82,8 @@ async fn publish(
     };
     let publisher = client.publisher(&stream, options).await.expect("the stream exists");
     let mut deliveries: Vec<(String, Delivery)> = Vec::new();
-    while !stop.load(Ordering::Relaxed) {
+    while let Ok(permit) = burst_permits.acquire().await {
+        permit.forget();
         for _ in 0..4 {
             let event_number = deliveries.len();
             let value = format!(r#"{{"region":"{region}","number":{event_number}}}"#);
@@ -126,6 +130,9 @@ fn acknowledged_events_survive_kills_exactly_once() {
             .collect();
         let kills_by_round_end = total_kills.min(kills_done + KILLS_PER_ROUND);
         while kills_done < kills_by_round_end {
+            for publisher in publishers.values() {
+                publisher.burst_permits.add_permits(BURSTS_PER_KILL);
+            }
             kills_done += kill_random_regions(&mut cluster, &mut rng);
             let (_, report) = cluster.verify_with_options(&stream, &["--timeout", "60s"]);
             let mismatches = report.mismatches();

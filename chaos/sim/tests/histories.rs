@@ -60,6 +60,11 @@ fn invariants_hold_with_two_rounds_in_flight() {
     check_histories(seeds, &["fault: crash with two rounds in flight"]);
 }
 
+#[test]
+fn ended_shard_need_not_reach_frames_that_only_a_former_member_skipped() {
+    check_histories([4_900_001_619].into_iter(), &[]);
+}
+
 /// Checks that no seed violates an invariant, and that a full run reaches every expected label.
 fn check_histories(seeds: impl Iterator<Item = u64> + Send, expected_labels: &[&str]) {
     let is_full_run = std::env::var("MERIDIAN_SEED").is_err();

@@ -1,6 +1,8 @@
 //! Checks that a recovered log matches the last state written: the log has every synced frame, and no frame that was
 //! truncated. This covers fault 35.
 
+use std::collections::BTreeSet;
+
 use meridian_storage::{ChainHash, Entry, Frame, FrameKind};
 use meridian_types::{LeaderEpoch, LogEnd, NodeId, Seq, ShardId};
 
@@ -15,6 +17,8 @@ pub struct StoredLog {
     pub applied_seq: Seq,
     /// The first seq that may have been lost, if the volume records that the replica is in doubt.
     pub doubt_from: Option<Seq>,
+    /// The seqs that the replica skipped, because the source had deleted their frames.
+    pub skipped_seqs: BTreeSet<Seq>,
     /// Copies of the log from before each injected bit flip, retained until the log is repaired. See `doubt.rs`.
     pub versions_before_damage: Vec<Self>,
 }
@@ -45,6 +49,11 @@ impl StoredLog {
         Seq(self.frames.len() as u64)
     }
 
+    /// Returns the highest seq up to `seq` that the replica did not skip.
+    pub fn last_unskipped_seq(&self, seq: Seq) -> Seq {
+        (1..=seq.0).rev().map(Seq).find(|seq| !self.skipped_seqs.contains(seq)).unwrap_or_default()
+    }
+
     pub fn end(&self) -> LogEnd {
         self.frames
             .last()
@@ -57,7 +66,9 @@ impl StoredLog {
             // A replica that skips deleted frames is modelled as if it had them.
             Entry::Frame(frame) if frame.header.kind == FrameKind::Checkpoint => {
                 let (shard, from) = (frame.header.shard_id(), self.last_seq().next());
-                self.frames.extend_from_slice(reference.frames_between(shard, from, frame.header.last_seq()));
+                let skipped_frames = reference.frames_between(shard, from, frame.header.last_seq());
+                self.skipped_seqs.extend(skipped_frames.iter().map(|frame| frame.header.seq));
+                self.frames.extend_from_slice(skipped_frames);
             }
             Entry::Frame(frame) => self.frames.push(frame.clone()),
             Entry::Truncation { from, .. } => {

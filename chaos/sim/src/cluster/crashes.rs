@@ -163,6 +163,7 @@ impl SimCluster {
                 promised_epoch,
                 applied_seq: applied_mark,
                 doubt_from,
+                skipped_seqs: synced_log.skipped_seqs.clone(),
                 versions_before_damage,
                 frames,
             };

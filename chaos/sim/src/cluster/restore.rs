@@ -317,6 +317,13 @@ pub(super) fn shard_end(cluster: &SimCluster, shard: ShardId) -> Seq {
         return cluster.checkers.reference_log.last_seq(shard);
     }
     let nodes = cluster.nodes.values().filter(|node| cluster.stores(node.region, shard));
-    let replica_hosts = nodes.filter_map(|node| node.process.as_ref()?.hosts.get(&shard));
-    replica_hosts.map(|host| host.replica.log_positions().applied).max().unwrap_or_default()
+    let applied_seqs = nodes.filter_map(|node| {
+        let applied_seq = node.process.as_ref()?.hosts.get(&shard)?.replica.log_positions().applied;
+        // A mirror skips deleted frames without a majority. If only a former member did, the members end before those
+        // frames, and lack no event.
+        let is_member = node.placement.shard(shard).is_some_and(|row| row.members.contains(&node.id));
+        let former_members_log = node.stored_logs.get(&shard).filter(|_| !is_member);
+        Some(former_members_log.map_or(applied_seq, |log| log.last_unskipped_seq(applied_seq)))
+    });
+    applied_seqs.max().unwrap_or_default()
 }

@@ -1,0 +1,1 @@
+//! The commands that apply, compare and export YAML resources.

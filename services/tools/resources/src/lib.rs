@@ -1,0 +1,1 @@
+//! Declarative resources, and the reconcilers that make a cluster match them.

@@ -131,17 +131,33 @@ impl CertificateAuthority {
     /// # Errors
     /// Fails if a file is missing, accessible to other users, invalid, or not that of a CA.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
+        Self::parse(certificate, &files::read(certificate)?, key, || files::read_private_key(key))
+    }
+
+    /// Loads a CA from the result of [`Self::certificate_and_key`]. Errors name `source` as the file.
+    ///
+    /// # Errors
+    /// Fails if the certificate or the key is invalid, or not that of a CA.
+    pub fn from_pem(source: &Path, pem: &IssuedCertificate) -> Result<Self, TlsError> {
+        Self::parse(source, pem.certificate.as_bytes(), source, || Ok(pem.key.clone().into_bytes()))
+    }
+
+    fn parse(
+        certificate: &Path,
+        certificate_pem_bytes: &[u8],
+        key: &Path,
+        read_key: impl FnOnce() -> Result<Vec<u8>, TlsError>,
+    ) -> Result<Self, TlsError> {
         let malformed_error =
             |file: &Path, reason: String| TlsError::Malformed { file: file.to_owned(), reason };
-        let certificate_pem_bytes = files::read(certificate)?;
-        let chain = files::parse_certificates(certificate, &certificate_pem_bytes)?;
+        let chain = files::parse_certificates(certificate, certificate_pem_bytes)?;
         let names =
             CertificateNames::from_der(&chain[0]).map_err(|reason| malformed_error(certificate, reason))?;
         let trust_domain = names.uris.iter().find_map(|uri| uri.strip_prefix("spiffe://"));
         let trust_domain = trust_domain.ok_or_else(|| {
             malformed_error(certificate, "is not a CA created by `meridian pki init`".to_owned())
         })?;
-        let private_key = files::read_private_key(key)?;
+        let private_key = read_key()?;
         let private_key = String::from_utf8_lossy(&private_key);
         let private_key =
             KeyPair::from_pem(&private_key).map_err(|error| malformed_error(key, error.to_string()))?;
@@ -161,7 +177,7 @@ impl CertificateAuthority {
             return Err(TlsError::KeyMismatch { key: key.to_owned(), certificate: certificate.to_owned() });
         }
         Ok(Self {
-            certificate_pem: String::from_utf8_lossy(&certificate_pem_bytes).into_owned(),
+            certificate_pem: String::from_utf8_lossy(certificate_pem_bytes).into_owned(),
             issuer,
             trust_domain: trust_domain.to_owned(),
             validity: Validity { not_before: names.not_before, not_after: names.not_after },

@@ -36,9 +36,16 @@ impl CertificateNames {
     /// # Errors
     /// Fails if the file cannot be read or contains no certificate.
     pub fn from_file(file: &Path) -> Result<Self, TlsError> {
-        let pem_bytes = files::read(file)?;
-        let chain = files::parse_certificates(file, &pem_bytes)?;
-        Self::from_der(&chain[0]).map_err(|reason| TlsError::Malformed { file: file.to_owned(), reason })
+        Self::from_pem(file, &files::read(file)?)
+    }
+
+    /// Parses the first certificate of PEM text. Errors name `source` as the file.
+    ///
+    /// # Errors
+    /// Fails if the text contains no certificate.
+    pub fn from_pem(source: &Path, pem_bytes: &[u8]) -> Result<Self, TlsError> {
+        let chain = files::parse_certificates(source, pem_bytes)?;
+        Self::from_der(&chain[0]).map_err(|reason| TlsError::Malformed { file: source.to_owned(), reason })
     }
 
     /// Parses a DER certificate. The error describes what is malformed.

@@ -1,0 +1,300 @@
+//! The `MeridianRegion` custom resource: its spec, its status and the rules that the API server enforces.
+//!
+//! Doc comments on the fields are shown by `kubectl explain`.
+
+use std::collections::BTreeMap;
+
+use k8s_openapi::api::core::v1::{Affinity, LocalObjectReference, ResourceRequirements, Toleration};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
+use kube::CustomResource;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Label with the name of the `MeridianRegion` that an object belongs to.
+pub const REGION_LABEL: &str = "meridian.dev/region";
+/// Label with the ID of the node that an object belongs to.
+pub const NODE_ID_LABEL: &str = "meridian.dev/node-id";
+/// Name of the init container whose termination message is the report of `meridian format`.
+pub const FORMAT_CONTAINER: &str = "format";
+
+/// One region of a Meridian cluster.
+#[derive(CustomResource, Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[kube(
+    group = "meridian.dev",
+    version = "v1alpha1",
+    kind = "MeridianRegion",
+    namespaced,
+    status = "RegionStatus",
+    shortname = "mregion",
+    category = "meridian",
+    doc = "One region of a Meridian cluster: its nodes, disks and certificates.",
+    scale(spec_replicas_path = ".spec.nodes", status_replicas_path = ".status.readyNodes"),
+    printcolumn(name = "Nodes", type_ = "integer", json_path = ".spec.nodes"),
+    printcolumn(name = "Healthy", type_ = "integer", json_path = ".status.readyNodes"),
+    printcolumn(name = "Version", type_ = "string", json_path = ".status.version"),
+    printcolumn(
+        name = "Ready",
+        type_ = "string",
+        json_path = ".status.conditions[?(@.type==\"Ready\")].status"
+    ),
+    printcolumn(
+        name = "Status",
+        type_ = "string",
+        json_path = ".status.conditions[?(@.type==\"Ready\")].reason"
+    ),
+    printcolumn(name = "Age", type_ = "date", json_path = ".metadata.creationTimestamp")
+)]
+#[serde(rename_all = "camelCase")]
+#[schemars(extend("x-kubernetes-validations" = [
+    {
+        "rule": "self.nodes >= self.replicationFactor",
+        "message": "nodes must be at least replicationFactor: add nodes, or lower the replication factor"
+    },
+    {
+        "rule": "has(self.regionName) == has(oldSelf.regionName) && (!has(self.regionName) || self.regionName == oldSelf.regionName)",
+        "message": "regionName cannot be changed: create another MeridianRegion instead"
+    },
+    {
+        "rule": "self.shards == oldSelf.shards",
+        "message": "shards cannot be changed: use `meridian shard grow` to add shards in every region"
+    },
+    {
+        "rule": "has(self.join) == has(oldSelf.join)",
+        "message": "join cannot be added or removed: a region stays in its cluster"
+    },
+    {
+        "rule": "quantity(self.storage.size).compareTo(quantity(oldSelf.storage.size)) >= 0",
+        "message": "storage.size cannot be reduced: disks can only grow"
+    }
+]))]
+pub struct RegionSpec {
+    /// Name of the region in the cluster. Defaults to the name of this resource. A removed region's name
+    /// cannot be used again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(min = 1, max = 63), regex(pattern = r"^[a-z0-9]([a-z0-9-]*[a-z0-9])?$"))]
+    pub region_name: Option<String>,
+    /// Number of nodes.
+    #[serde(default = "three")]
+    #[schemars(range(min = 1, max = 64))]
+    pub nodes: u32,
+    /// Number of replicas of each shard.
+    #[serde(default = "three")]
+    #[schemars(range(min = 1, max = 7))]
+    pub replication_factor: u32,
+    /// Number of shards that the region writes.
+    #[serde(default = "default_shards")]
+    #[schemars(range(min = 1, max = 1024))]
+    pub shards: u32,
+    /// Container image of the nodes. A change restarts one node at a time.
+    #[schemars(length(min = 1, max = 512), regex(pattern = r"^\S+$"))]
+    pub image: String,
+    /// Meridian release in the image, such as `0.3.0`. Defaults to the image's tag. The operator refuses a
+    /// release that does not support the cluster's feature level.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(length(max = 64), regex(pattern = r"^v?[0-9]+\.[0-9]+\.[0-9]+([-+].*)?$"))]
+    pub version: Option<String>,
+    /// The disk of each node.
+    pub storage: Storage,
+    /// Values of the label `topology.kubernetes.io/zone`. Each new node is pinned to the zone with the fewest
+    /// nodes. If empty, the scheduler spreads the nodes over the zones where it can.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub zones: Vec<String>,
+    /// CPU and memory of each node. The node derives its memory budgets from the memory limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resources: Option<ResourceRequirements>,
+    /// Scheduling and metadata of the pods.
+    #[serde(default)]
+    pub pod: PodOptions,
+    /// Optional listeners, and access from outside Kubernetes.
+    #[serde(default)]
+    pub listeners: Listeners,
+    /// Additional `node.toml` settings, as TOML. A change restarts one node at a time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub config: Option<String>,
+    /// Source of the nodes' TLS certificates.
+    #[serde(default)]
+    pub certificates: Certificates,
+    /// Joins an existing cluster as a new region. If unset, the region bootstraps a new cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub join: Option<Join>,
+    /// `Retain` keeps the volume claims and credentials when this resource is deleted. `Delete` deletes them.
+    #[serde(default)]
+    pub deletion_policy: DeletionPolicy,
+}
+
+fn three() -> u32 {
+    3
+}
+
+fn default_shards() -> u32 {
+    16
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Storage {
+    /// Size of each node's disk, such as `100Gi`. It can only grow.
+    #[schemars(length(max = 16), regex(pattern = r"^[1-9][0-9]{0,6}(Mi|Gi|Ti|M|G|T)$"))]
+    pub size: String,
+    /// Storage class of new disks. Defaults to the Kubernetes cluster's default class.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub storage_class_name: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct PodOptions {
+    /// Additional labels of the pods.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, String>,
+    /// Additional annotations of the pods. Changing one restarts one node at a time.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub node_selector: BTreeMap<String, String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub tolerations: Vec<Toleration>,
+    /// Replaces the default affinity, which prefers one node per machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub affinity: Option<Affinity>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub priority_class_name: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(regex(pattern = r"^(Always|IfNotPresent|Never)$"))]
+    pub image_pull_policy: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub image_pull_secrets: Vec<LocalObjectReference>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Listeners {
+    /// Enables the Kafka listener.
+    #[serde(default)]
+    pub kafka: bool,
+    /// Enables the schema registry's REST API.
+    #[serde(default)]
+    pub schema_registry: bool,
+    /// Makes each node reachable from outside Kubernetes, through a Service of its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub external: Option<ExternalListener>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ExternalListener {
+    /// DNS domain of the nodes: node 1 of the resource `eu` advertises `eu-1.DOMAIN`.
+    #[schemars(length(min = 1, max = 180), regex(pattern = r"^[a-z0-9]([a-z0-9.-]*[a-z0-9])?$"))]
+    pub domain: String,
+    /// Type of each node's Service.
+    #[serde(default)]
+    pub service_type: ServiceType,
+    /// Annotations of each node's Service.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub annotations: BTreeMap<String, String>,
+    /// Other nodes also connect through the external names. Regions in different Kubernetes clusters need
+    /// this.
+    #[serde(default)]
+    pub peers: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum ServiceType {
+    #[default]
+    LoadBalancer,
+    #[serde(rename = "ClusterIP")]
+    ClusterIp,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Certificates {
+    /// The cert-manager issuer of the certificates. If unset, the operator runs its own CA.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer_ref: Option<IssuerRef>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct IssuerRef {
+    pub name: String,
+    /// `Issuer` (the default) or `ClusterIssuer`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kind: Option<String>,
+    /// API group of an external issuer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Join {
+    /// Name of a Secret in this namespace: the Secret `NAME-join` of another region, or a copy of it.
+    #[schemars(length(min = 1, max = 253))]
+    pub secret_name: String,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum DeletionPolicy {
+    #[default]
+    Retain,
+    Delete,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct RegionStatus {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed_generation: Option<i64>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub conditions: Vec<Condition>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_uuid: Option<String>,
+    /// The region's nodes, including those that are being added or removed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<NodeRecord>,
+    /// Number of nodes that are healthy members of the cluster.
+    #[serde(default)]
+    pub ready_nodes: u32,
+    /// The releases that the nodes run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
+    /// The cluster's feature level, when it was last reachable.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feature_level: Option<u32>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct NodeRecord {
+    pub id: u32,
+    pub state: NodeState,
+    /// UUID of the node's disk, once it is formatted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub zone: Option<String>,
+    /// ID of the lost node that this node replaces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub enum NodeState {
+    // The node has an ID, but the cluster has not admitted it yet.
+    Pending,
+    Member,
+    // The node is being drained, and is removed afterwards.
+    Leaving,
+    // The node's disk is gone.
+    Lost,
+    // The cluster no longer has the node. Its Kubernetes objects are being deleted.
+    Removed,
+}
+
+impl MeridianRegion {
+    /// Name of the region in the Meridian cluster.
+    pub fn region_name(&self) -> &str {
+        self.spec.region_name.as_deref().or(self.metadata.name.as_deref()).unwrap_or_default()
+    }
+}

@@ -1,6 +1,6 @@
 //! The layout, formatting and locking of a node's data directory.
 //!
-//! Only [`format`] creates an identity, and only in an empty directory. An empty directory for a known node id means a
+//! Only formatting creates an identity, and only in an empty directory. An empty directory for a known node id means a
 //! lost disk, and silently reinitialising the directory would lose acknowledged data. For the same reason, a lost
 //! subdirectory is never silently reinitialised.
 
@@ -8,11 +8,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use meridian_access::ApiKey;
 use meridian_files::{ReadAccess, replace_atomically};
-use meridian_storage::disk::{Disk, RealDisk};
+use meridian_storage::disk::{Disk, ReadOnlyDisk, RealDisk};
 use meridian_storage::identity::{DiskIdentity, IdentityError};
 use meridian_storage::volume::file_number;
-use meridian_types::{Incarnation, NodeId};
+use meridian_types::{DiskUuid, Incarnation, NodeId};
 
 use crate::config::NodeConfig;
 use crate::lock::{DirLock, LockError};
@@ -142,6 +143,8 @@ const REMOVED_MARKER: &str = "removed";
 /// Marker file that prevents the node from starting, to avoid a split brain. It is written when the node discovers an
 /// earlier cluster with the same UUID.
 const SUPERSEDED_MARKER_FILE: &str = "superseded";
+/// Marker file of a directory that may bootstrap a cluster only if `cluster.founding_disks` lists its disk.
+const UNATTENDED_MARKER_FILE: &str = "formatted-if-empty";
 /// Temporary name of an index that is being deleted.
 const DISCARDED_INDEX_DIR: &str = "index.discarded";
 
@@ -327,6 +330,27 @@ pub fn read_identity(config: &NodeConfig) -> Result<DiskIdentity, DataDirError> 
 /// # Errors
 /// The directory already contains node data, or an I/O operation fails.
 pub fn format_data_dir(config: &NodeConfig) -> Result<DiskIdentity, DataDirError> {
+    format_with_options(config, &FormatOptions::default())
+}
+
+/// Variations of [`format_data_dir`].
+#[derive(Default)]
+pub struct FormatOptions {
+    /// Whether the directory is formatted merely because it is empty, so that it may be a founder's lost disk. See
+    /// [`check_founding_disk`].
+    pub is_unattended: bool,
+    /// The cluster's first owner key, to use instead of a generated one.
+    pub first_owner_key: Option<ApiKey>,
+}
+
+/// Like [`format_data_dir`]. The identity is written last, so an interrupted call leaves an unformatted directory.
+///
+/// # Errors
+/// The directory already contains node data, or an I/O operation fails.
+pub fn format_with_options(
+    config: &NodeConfig,
+    options: &FormatOptions,
+) -> Result<DiskIdentity, DataDirError> {
     let layout = DataDirLayout::from_config(config);
     let subdirs = non_volume_subdirs(&layout.root).map_err(io_error_mapper(&layout.root))?;
     if let Some(part) = subdirs.first() {
@@ -337,15 +361,78 @@ pub fn format_data_dir(config: &NodeConfig) -> Result<DiskIdentity, DataDirError
     }
     std::fs::create_dir_all(&layout.root).map_err(io_error_mapper(&layout.root))?;
     let (_lock, disk) = lock_and_open(&layout)?;
-    let identity = DiskIdentity::format(&disk, config.cluster.uuid, config.node.id)
-        .map_err(|source| DataDirError::Identity { dir: layout.root.clone(), source })?;
-    if config.auth.required && config.is_founder() {
-        owner_key::create(config).map_err(io_error_mapper(&layout.root))?;
+    let to_identity_error = |source| DataDirError::Identity { dir: layout.root.clone(), source };
+    match DiskIdentity::read(&disk) {
+        Err(IdentityError::NotFormatted) => {}
+        Ok(_) => return Err(to_identity_error(IdentityError::NotEmpty("volume.meta".to_owned()))),
+        Err(source) => return Err(to_identity_error(source)),
     }
-    Ok(identity)
+    write_founding_files(config, options).map_err(io_error_mapper(&layout.root))?;
+    DiskIdentity::format(&disk, config.cluster.uuid, config.node.id).map_err(to_identity_error)
 }
 
-/// Whether the directory has been initialised by [`format`].
+/// Writes the marker and the owner key that `options` call for, replacing those of an interrupted format.
+fn write_founding_files(config: &NodeConfig, options: &FormatOptions) -> io::Result<()> {
+    let marker = config.data_dir().join(UNATTENDED_MARKER_FILE);
+    if options.is_unattended {
+        let text = "This disk bootstraps a cluster only if cluster.founding_disks lists it.\n";
+        replace_atomically(&marker, text.as_bytes(), ReadAccess::SystemDefault)?;
+    } else if marker.exists() {
+        std::fs::remove_file(&marker)?;
+    }
+    owner_key::discard_pending_keys(config)?;
+    match &options.first_owner_key {
+        Some(key) => owner_key::stage_first_key(config, key),
+        None if config.auth.required && config.is_founder() => owner_key::create(config),
+        None => Ok(()),
+    }
+}
+
+/// Returns the identity of a formatted directory, or `None` if the directory has no node data. Neither locks nor
+/// writes, so it also works on a full disk and while the node runs.
+///
+/// # Errors
+/// The directory is another node's, a removed node's, damaged or incomplete.
+pub fn find_identity(config: &NodeConfig) -> Result<Option<DiskIdentity>, DataDirError> {
+    let DataDirLayout { root, volume, .. } = DataDirLayout::from_config(config);
+    if has_removed_marker(&root) {
+        return Err(DataDirError::Removed { dir: root, node: config.node.id });
+    }
+    let identity = match read_identity(config) {
+        Err(DataDirError::Unformatted { .. }) => return Ok(None),
+        identity => identity?,
+    };
+    let lost_groups = ReadOnlyDisk::open(&volume).and_then(|disk| lost_raft_groups(&root, &disk));
+    match lost_groups.map_err(io_error_mapper(&root))?.first() {
+        Some(part) => Err(DataDirError::Lost { dir: root, part: *part }),
+        None => Ok(Some(identity)),
+    }
+}
+
+/// Checks that `cluster.founding_disks` lets `disk` bootstrap a cluster. If it did not at startup, rereads the
+/// configuration file, so that a waiting founder needs no restart.
+///
+/// # Errors
+/// The message for the node's log, if the disk must not bootstrap a cluster.
+pub(crate) fn check_founding_disk(config: &NodeConfig, disk: DiskUuid) -> Result<(), String> {
+    let listed_disks = &config.cluster.founding_disks;
+    let is_unattended = config.data_dir().join(UNATTENDED_MARKER_FILE).try_exists().unwrap_or(true);
+    if listed_disks.contains(&disk) || (listed_disks.is_empty() && !is_unattended) {
+        return Ok(());
+    }
+    let advice = match NodeConfig::load(&config.file) {
+        Ok(reloaded) if reloaded.cluster.founding_disks.contains(&disk) => return Ok(()),
+        Ok(_) => format!(
+            "If this is the cluster's first start, list the disk in {}. If this node lost its disk, do not list \
+             the new one: replace the node with one that has a new id",
+            config.file.display()
+        ),
+        Err(error) => error.to_string(),
+    };
+    Err(format!("waiting for cluster.founding_disks to list this node's disk, {disk}. {advice}"))
+}
+
+/// Whether the directory has been initialised by [`format_data_dir`].
 ///
 /// # Errors
 /// The directory is another node's, damaged, in use or incomplete, or an I/O operation fails.
@@ -424,6 +511,73 @@ mod tests {
         assert!(DataDir::open(&config).is_ok(), "refusals left it as it was");
     }
 
+    fn format_unattended(config: &NodeConfig) -> DiskIdentity {
+        format_with_options(config, &FormatOptions { is_unattended: true, first_owner_key: None }).unwrap()
+    }
+
+    #[test]
+    fn finds_identity_only_in_its_own_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = node_config(1, dir.path());
+        std::fs::create_dir(dir.path().join("lost+found")).unwrap();
+        assert_eq!(find_identity(&config).unwrap(), None);
+        let identity = format_unattended(&config);
+        let _running_node = DataDir::open(&config).unwrap();
+        assert_eq!(find_identity(&config).unwrap(), Some(identity));
+        let error = find_identity(&node_config(2, dir.path())).unwrap_err().to_string();
+        assert!(error.contains("belongs to node 1"), "{error}");
+    }
+
+    #[test]
+    fn unattended_disk_founds_only_while_listed() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = node_config(1, dir.path());
+        let disk = format_unattended(&config).disk;
+        let save_with_disks = |disks: Vec<DiskUuid>| {
+            let mut edited = config.clone();
+            edited.cluster.founding_disks = disks;
+            std::fs::write(&config.file, edited.to_toml().unwrap()).unwrap();
+            edited
+        };
+        for disks in [vec![], vec![DiskUuid::default()]] {
+            let message = check_founding_disk(&save_with_disks(disks), disk).unwrap_err();
+            assert!(message.contains(&disk.to_string()) && message.contains("first start"), "{message}");
+        }
+        std::fs::write(&config.file, "[node").unwrap();
+        assert!(check_founding_disk(&config, disk).unwrap_err().contains("TOML"));
+        let listing_config = save_with_disks(vec![disk]);
+        assert_eq!(check_founding_disk(&config, disk), Ok(()), "the file is reread");
+
+        std::fs::remove_dir_all(dir.path().join("volume")).unwrap();
+        let new_disk = format_unattended(&listing_config).disk;
+        assert!(check_founding_disk(&listing_config, new_disk).is_err(), "the listed disk was lost");
+    }
+
+    #[test]
+    fn manually_formatted_disk_founds_unless_others_are_listed() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = node_config(1, dir.path());
+        let disk = format_data_dir(&config).unwrap().disk;
+        assert_eq!(check_founding_disk(&config, disk), Ok(()));
+        config.cluster.founding_disks = vec![DiskUuid::default()];
+        assert!(check_founding_disk(&config, disk).is_err());
+    }
+
+    #[test]
+    fn interrupted_format_is_redone_from_scratch() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = node_config(1, dir.path());
+        let first_owner_key = Some(ApiKey::new(meridian_access::KeyId(1), [1; 32]));
+        format_with_options(&config, &FormatOptions { is_unattended: true, first_owner_key }).unwrap();
+        // Undo the last step of formatting, which is the rename of the identity file.
+        let volume = DataDirLayout::from_config(&config).volume;
+        std::fs::rename(volume.join("volume.meta"), volume.join("volume.meta.part")).unwrap();
+        assert_eq!(find_identity(&config).unwrap(), None);
+        let disk = format_data_dir(&config).unwrap().disk;
+        assert_eq!(check_founding_disk(&config, disk), Ok(()));
+        assert!(!owner_key::has_pending_key(&config));
+    }
+
     #[test]
     fn rejects_directory_of_removed_node() {
         let dir = tempfile::tempdir().unwrap();
@@ -437,6 +591,7 @@ mod tests {
         assert!(matches!(DataDir::open(&config), Err(DataDirError::Removed { .. })));
         std::fs::remove_dir_all(DataDirLayout::from_config(&config).volume).unwrap();
         assert!(matches!(DataDir::open(&config), Err(DataDirError::Removed { .. })));
+        assert!(matches!(find_identity(&config), Err(DataDirError::Removed { .. })));
         assert!(
             matches!(format_data_dir(&config), Err(DataDirError::NotEmpty { .. })),
             "it would never start"
@@ -481,7 +636,10 @@ mod tests {
                         "{remaining_subdir}: {error}"
                     );
                 }
-                assert!(is_formatted(&config).is_err(), "{remaining_subdir}");
+                assert!(
+                    is_formatted(&config).is_err() && find_identity(&config).is_err(),
+                    "{remaining_subdir}"
+                );
                 assert!(
                     matches!(format_data_dir(&config), Err(DataDirError::NotEmpty { .. })),
                     "{remaining_subdir}"
@@ -515,6 +673,7 @@ mod tests {
                 "{error}"
             );
             assert!(error.to_string().contains(name), "{error}");
+            assert_eq!(find_identity(&config).unwrap_err().to_string(), error.to_string());
             // A node that has not joined its cluster yet has no Raft data to lose.
             std::fs::remove_file(layout.volume.join(meridian_storage::volume::file_name(1))).unwrap();
             assert!(DataDir::open(&config).is_ok());

@@ -6,12 +6,26 @@ use crate::process::parse_kb_field;
 
 /// Returns the available memory in bytes, or `None` if the system does not report it.
 pub(crate) fn available_bytes() -> Option<u64> {
-    smallest_limit_bytes(&|file| std::fs::read_to_string(file).ok())
+    smallest_limit_bytes(&read_system_file)
+}
+
+/// Returns the memory limit of the process's container or cgroup in bytes. Without a limit, returns `None` or, with
+/// cgroup v1, a number that exceeds any machine's memory.
+pub(crate) fn container_limit_bytes() -> Option<u64> {
+    cgroup_limit_bytes(&read_system_file)
+}
+
+fn read_system_file(file: &Path) -> Option<String> {
+    std::fs::read_to_string(file).ok()
 }
 
 fn smallest_limit_bytes(read_file: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
     let total_memory_bytes =
         read_file(Path::new("/proc/meminfo")).and_then(|text| parse_kb_field(&text, "MemTotal:"));
+    cgroup_limit_bytes(read_file).into_iter().chain(total_memory_bytes).min()
+}
+
+fn cgroup_limit_bytes(read_file: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
     let cgroups = read_file(Path::new("/proc/self/cgroup")).unwrap_or_default();
     // With cgroup v2, the limits of all ancestor groups also apply.
     let own_cgroup = cgroups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default();
@@ -20,7 +34,7 @@ fn smallest_limit_bytes(read_file: &dyn Fn(&Path) -> Option<String>) -> Option<u
     // The cgroup v1 limit, as seen from inside a container.
     let limit_files = limit_files.chain(["/sys/fs/cgroup/memory/memory.limit_in_bytes".into()]);
     // An unlimited cgroup's file contains `max`, which does not parse and is skipped.
-    limit_files.filter_map(|file| read_file(&file)?.trim().parse().ok()).chain(total_memory_bytes).min()
+    limit_files.filter_map(|file| read_file(&file)?.trim().parse().ok()).min()
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 //! Write access to the directory is the only authorization, because it already allows changing all of the node's data.
 //! The new key is listed in every region.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
@@ -12,6 +12,7 @@ use meridian_access::{ApiKey, KeyId, PrincipalName};
 use meridian_admin::access::access_service::add_cluster_owner;
 use meridian_files::{ReadAccess, replace_atomically};
 use meridian_gateway::Gateway;
+use meridian_types::Timestamp;
 
 use crate::config::NodeConfig;
 
@@ -19,6 +20,9 @@ use crate::config::NodeConfig;
 const KEY_FILE: &str = "owner.key";
 /// A copy of the owner API key, deleted once the catalog has registered the key.
 const PENDING_KEY_FILE: &str = "owner.key.waiting";
+/// An owner API key that was given to every founder. Deleted once the cluster has an owner key, whichever it is.
+const PENDING_FIRST_KEY_FILE: &str = "first-owner.key.waiting";
+const CATALOG_READ_TIMEOUT: Duration = Duration::from_secs(5);
 const OWNER_PRINCIPAL: &str = "user:owner";
 /// Interval between checks for an owner API key created while the node is running.
 const OWNER_KEY_POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -39,27 +43,61 @@ pub fn create(config: &NodeConfig) -> io::Result<()> {
     replace_atomically(&config.data_dir().join(PENDING_KEY_FILE), key_line.as_bytes(), ReadAccess::Owner)
 }
 
-/// Whether an owner API key is still waiting to be registered in the catalog.
-pub fn has_pending_key(config: &NodeConfig) -> bool {
-    config.data_dir().join(PENDING_KEY_FILE).exists()
+/// Stores `key` for the node to register, unless the cluster has an owner key by then.
+pub(crate) fn stage_first_key(config: &NodeConfig, key: &ApiKey) -> io::Result<()> {
+    let path = config.data_dir().join(PENDING_FIRST_KEY_FILE);
+    replace_atomically(&path, key.reveal().as_bytes(), ReadAccess::Owner)
 }
 
-/// Registers the pending owner API key in the catalog, if there is one.
+fn pending_key_paths(config: &NodeConfig) -> [PathBuf; 2] {
+    [PENDING_FIRST_KEY_FILE, PENDING_KEY_FILE].map(|name| config.data_dir().join(name))
+}
+
+/// Deletes the keys that are waiting to be registered.
+pub(crate) fn discard_pending_keys(config: &NodeConfig) -> io::Result<()> {
+    pending_key_paths(config).iter().filter(|path| path.exists()).try_for_each(fs::remove_file)
+}
+
+/// Whether an owner API key is still waiting to be registered in the catalog.
+pub fn has_pending_key(config: &NodeConfig) -> bool {
+    pending_key_paths(config).iter().any(|path| path.exists())
+}
+
+/// Registers the pending owner API keys in the catalog, if there are any.
 pub(crate) async fn register_pending_key(config: &NodeConfig, gateway: &Gateway) {
-    let pending_key_path = config.data_dir().join(PENDING_KEY_FILE);
-    let Ok(text) = fs::read_to_string(&pending_key_path) else { return };
+    let [first_key_path, key_path] = pending_key_paths(config);
+    if first_key_path.exists() {
+        // Another founder may have registered the same key, and an owner may have revoked it since. The catalog keeps
+        // no revoked keys, but it always keeps an owner's key. The check at time zero also counts expired keys.
+        match gateway.catalog().read_barrier(CATALOG_READ_TIMEOUT).await {
+            Ok(()) if gateway.catalog().state().access().has_owner(Timestamp(0)) => {
+                delete_pending_key(&first_key_path);
+            }
+            Ok(()) => Box::pin(register_key_file(&first_key_path, gateway)).await,
+            Err(error) => tracing::warn!(%error, "failed to register the owner key; will retry"),
+        }
+    }
+    register_key_file(&key_path, gateway).await;
+}
+
+async fn register_key_file(path: &Path, gateway: &Gateway) {
+    let Ok(text) = fs::read_to_string(path) else { return };
     let (Ok(key), Ok(owner)) = (text.trim().parse::<ApiKey>(), PrincipalName::new(OWNER_PRINCIPAL)) else {
-        tracing::warn!(file = %pending_key_path.display(), "the owner key file does not contain a valid API key; create a new key with `meridian auth new-owner`");
+        tracing::warn!(file = %path.display(), "the owner key file does not contain a valid API key; create a new key with `meridian auth new-owner`");
         return;
     };
     match add_cluster_owner(gateway, &key, owner).await {
         Ok(()) => {
             tracing::warn!(key = %key.id(), "the API key in this node's data directory now has the owner role");
-            if let Err(error) = fs::remove_file(&pending_key_path) {
-                tracing::warn!(%error, file = %pending_key_path.display(), "failed to delete the pending owner key file; delete it manually");
-            }
+            delete_pending_key(path);
         }
         Err(error) => tracing::warn!(%error, "failed to register the owner key; will retry"),
+    }
+}
+
+fn delete_pending_key(path: &Path) {
+    if let Err(error) = fs::remove_file(path) {
+        tracing::warn!(%error, file = %path.display(), "failed to delete the pending owner key file; delete it manually");
     }
 }
 

@@ -90,13 +90,18 @@ impl NodeConfig {
     /// - frames fetched to repair damaged ones;
     /// - with tracing enabled, batches and spans queued for the collector.
     pub fn memory_bound(&self) -> ByteSize {
+        self.memory_bound_for(self.configured_size())
+    }
+
+    /// The size of the cluster as `[cluster]` describes it, which excludes later changes.
+    pub fn configured_size(&self) -> ClusterSize {
         let (regions, nodes) = (&self.cluster.regions, &self.cluster.nodes);
-        self.memory_bound_for(ClusterSize {
+        ClusterSize {
             region_peers: self.region_peer_count(),
             remote_regions: regions.iter().filter(|region| region.name != self.node.region).count(),
             remote_nodes: nodes.iter().filter(|node| node.region != self.node.region).count(),
             shards: regions.iter().map(|region| usize::from(region.shards)).sum(),
-        })
+        }
     }
 
     /// Like [`Self::memory_bound`], for a cluster whose size has changed since it was bootstrapped.

@@ -5,9 +5,11 @@
 mod console;
 mod effective;
 mod error;
+mod extra_listener;
 mod host_port;
 mod log_level;
 mod memory;
+mod memory_fit;
 mod telemetry;
 mod tls;
 mod units;
@@ -19,15 +21,17 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use meridian_types::limits::DEFAULT_SHARDS;
-use meridian_types::{ClusterUuid, NodeId, RegionId, RegionName};
+use meridian_types::{ClusterUuid, DiskUuid, NodeId, RegionId, RegionName};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use console::ConsoleSection;
 pub use error::ConfigError;
+pub use extra_listener::ExtraListener;
 pub use host_port::{HostPort, HostPortError};
 pub use log_level::{check_log_filter, expand_gateway_target, format_known_log_targets, unknown_targets};
 pub use memory::ClusterSize;
+pub use memory_fit::{MIN_MEMORY, ScalableLimits};
 pub use telemetry::{MAX_TRACE_QUEUE_BYTES, OtlpProtocol, Secret, TelemetrySection};
 pub use tls::{ClientMode, PeerTlsMode, TlsSection};
 pub use units::{ByteSize, Span, UnitError};
@@ -143,6 +147,12 @@ pub struct ClusterSection {
     /// How long a founder with an empty disk listens for an existing cluster before it bootstraps a new one.
     #[serde(default = "default_founding_delay")]
     pub founding_delay: Span,
+    /// UUIDs of the disks that may bootstrap the cluster, as printed by `meridian format`. A founder that was formatted
+    /// with `--if-empty` waits until its disk is listed, and rereads this key while it waits. Any other founder needs
+    /// to be listed only if the list is not empty.
+    #[serde(default, skip_serializing_if = "is_default")]
+    #[schemars(with = "Vec<String>", example = ["0b6a1c2e-5d0f-4c57-9a53-7e2f8c41d9b0"])]
+    pub founding_disks: Vec<DiskUuid>,
     /// The regions that the cluster is bootstrapped with.
     pub regions: Vec<RegionEntry>,
     /// The founders: the nodes that bootstrap the cluster and become the catalog's first voters. A node that joins
@@ -219,6 +229,10 @@ pub struct ListenSection {
     /// Allows listeners on non-loopback addresses to accept unencrypted connections.
     #[serde(skip_serializing_if = "is_default")]
     pub insecure_non_loopback: bool,
+    /// An optional listener for clients on another network. A client that connects to it is given each node's address
+    /// for the listener of the same name. It uses the certificates, permissions and limits of the client listener.
+    #[serde(skip_serializing_if = "is_default")]
+    pub extra: Vec<ExtraListener>,
 }
 
 impl Default for ListenSection {
@@ -230,6 +244,7 @@ impl Default for ListenSection {
             kafka: None,
             schema_registry: None,
             insecure_non_loopback: false,
+            extra: Vec::new(),
         }
     }
 }
@@ -239,8 +254,14 @@ impl ListenSection {
     pub fn named_addresses(&self) -> Vec<(&'static str, SocketAddr)> {
         let required_listeners = [("client", self.client), ("peer", self.peer), ("admin", self.admin)];
         let optional_listeners = [("kafka", self.kafka), ("schema_registry", self.schema_registry)];
-        let enabled_listeners =
-            optional_listeners.into_iter().filter_map(|(name, address)| Some((name, address?)));
+        let extra_listeners = self
+            .extra
+            .iter()
+            .flat_map(|extra| [("extra.client", extra.client), ("extra.kafka", extra.kafka)]);
+        let enabled_listeners = optional_listeners
+            .into_iter()
+            .chain(extra_listeners)
+            .filter_map(|(name, address)| Some((name, address?)));
         required_listeners.into_iter().chain(enabled_listeners).collect()
     }
 }
@@ -278,6 +299,11 @@ impl Default for KafkaSection {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct LimitsSection {
+    /// Memory that the node may use, at least 256MiB. At startup, the node lowers the defaults of this section until its
+    /// memory bound fits. Keys that you set keep their values. Defaults to the memory limit of the node's container or
+    /// cgroup, if there is one.
+    #[schemars(example = &"2GiB")]
+    pub memory: Option<ByteSize>,
     /// Maximum total size of the publish requests in progress, across all clients. Further requests fail with
     /// `RESOURCE_EXHAUSTED`.
     pub publish_bytes_in_flight: ByteSize,
@@ -314,11 +340,15 @@ pub struct LimitsSection {
     pub tail_bytes: ByteSize,
     /// Memory for the index's cache and write buffers.
     pub index_memory_bytes: ByteSize,
+    /// The limits that may be lowered to fit `memory`.
+    #[serde(skip)]
+    pub scalable: ScalableLimits,
 }
 
 impl Default for LimitsSection {
     fn default() -> Self {
         Self {
+            memory: None,
             publish_bytes_in_flight: ByteSize::from_mib(64),
             connections: 1024,
             connection_window_bytes: ByteSize::from_mib(1),
@@ -333,6 +363,7 @@ impl Default for LimitsSection {
             replication_bytes: ByteSize::from_mib(16),
             tail_bytes: ByteSize::from_mib(32),
             index_memory_bytes: ByteSize::from_mib(64),
+            scalable: ScalableLimits::default(),
         }
     }
 }
@@ -540,6 +571,7 @@ impl NodeConfig {
         let raw_toml: toml::Table = toml_text.parse().unwrap_or_default();
         config.apply_default_ports(&raw_toml);
         config.apply_default_auth(&raw_toml);
+        config.limits.scalable = ScalableLimits::absent_from(&raw_toml);
         // Raise the election timeouts to suit the simulated latencies, because release 0.1.0 wrote configuration files
         // whose timeouts may be too short.
         config.raft = config.raft.adjusted_for_rtt(config.wan.max_round_trip());
@@ -649,6 +681,8 @@ impl NodeConfig {
     }
 }
 
+#[cfg(test)]
+mod extra_listener_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]

@@ -24,6 +24,7 @@ pub fn node_config(id: u32, dir: &Path) -> NodeConfig {
             uuid: ClusterUuid(uuid::Uuid::from_u128(5)),
             allow_founding: true,
             founding_delay: Span::millis(0),
+            founding_disks: Vec::new(),
             regions: regions.to_vec(),
             nodes: nodes.to_vec(),
         },

@@ -1,14 +1,14 @@
 //! Validates the constraints on `node.toml` values that their types cannot express.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use meridian_types::limits::SHARDS;
 use meridian_wire::endpoint_host;
 
 use super::wan_table::WanError;
-use super::{ConfigError, NodeConfig, Span};
+use super::{ConfigError, MIN_MEMORY, NodeConfig, Span};
 
 /// Minimum size of a volume file, which must fit the largest batch and its headers in one write.
 const MIN_VOLUME_FILE_BYTES: u64 = 16 << 20;
@@ -16,7 +16,7 @@ const MIN_RETENTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_WRITE_ROUND_BYTES: u64 = 64 << 10;
 /// The minimum value of each in-flight byte limit. A limit must fit the largest batch, or that batch could never be
 /// published.
-const MIN_IN_FLIGHT_BYTES: u64 = 16 << 20;
+pub(super) const MIN_IN_FLIGHT_BYTES: u64 = 16 << 20;
 /// The smallest flow-control window that can be configured, which is HTTP/2's default window.
 const MIN_FLOW_WINDOW_BYTES: u64 = 64 << 10;
 const MAX_FLOW_WINDOW_BYTES: u64 = (1 << 31) - 1;
@@ -40,6 +40,7 @@ impl NodeConfig {
         self.check_regions()?;
         self.check_nodes()?;
         self.check_local_node()?;
+        self.check_extra_listeners()?;
         self.check_listeners()?;
         self.check_kafka()?;
         self.check_limits()?;
@@ -225,11 +226,17 @@ impl NodeConfig {
         Ok(())
     }
 
+    fn check_extra_listeners(&self) -> Result<(), ConfigError> {
+        let (client, kafka) = (self.advertised_addresses().1, self.kafka_address());
+        super::extra_listener::find_invalid_setting(&self.listen.extra, &client, kafka.as_ref())
+            .map_or(Ok(()), |(key, reason)| Err(self.setting_error(key, reason)))
+    }
+
     fn check_listeners(&self) -> Result<(), ConfigError> {
         let listeners = self.listen.named_addresses();
         for (i, (name, address)) in listeners.iter().enumerate() {
             if let Some((other_listener, _)) =
-                listeners[..i].iter().find(|(_, a)| a == address && a.port() != 0)
+                listeners[..i].iter().find(|(_, a)| addresses_conflict(*a, *address))
             {
                 return Err(self.setting_error(
                     format!("listen.{name}"),
@@ -240,8 +247,7 @@ impl NodeConfig {
                 && !self.tls.requires_tls(name)
                 && !self.listen.insecure_non_loopback
             {
-                let tls_setting_prefix =
-                    if matches!(*name, "kafka" | "schema_registry") { "client" } else { *name };
+                let tls_setting_prefix = if matches!(*name, "peer" | "admin") { *name } else { "client" };
                 return Err(self.setting_error(
                     format!("listen.{name}"),
                     format!(
@@ -278,6 +284,7 @@ impl NodeConfig {
     fn check_limits(&self) -> Result<(), ConfigError> {
         let (limits, storage) = (&self.limits, &self.storage);
         let minimum_sizes = [
+            ("limits.memory", limits.memory.unwrap_or(MIN_MEMORY).get(), MIN_MEMORY.get()),
             ("limits.publish_bytes_in_flight", limits.publish_bytes_in_flight.get(), MIN_IN_FLIGHT_BYTES),
             ("limits.delivery_bytes_in_flight", limits.delivery_bytes_in_flight.get(), MIN_IN_FLIGHT_BYTES),
             ("limits.connection_window_bytes", limits.connection_window_bytes.get(), MIN_FLOW_WINDOW_BYTES),
@@ -437,6 +444,12 @@ impl NodeConfig {
         }
         Ok(())
     }
+}
+
+/// Whether two listeners cannot both bind their addresses.
+fn addresses_conflict(a: SocketAddr, b: SocketAddr) -> bool {
+    let has_wildcard = a.is_ipv4() == b.is_ipv4() && (a.ip().is_unspecified() || b.ip().is_unspecified());
+    a.port() == b.port() && a.port() != 0 && (a == b || has_wildcard)
 }
 
 pub(super) fn host_is_loopback(host: &str) -> bool {

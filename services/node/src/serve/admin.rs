@@ -22,7 +22,6 @@ use meridian_admin::operate::gauges::collect_metrics;
 use meridian_gateway::admission::credentials::admit_operator;
 use meridian_gateway::admission::key_usage::record_key_use;
 use meridian_metadata::CatalogHandle;
-use meridian_region::{Region, remote_nodes_lookup};
 use meridian_transport::connections::accept_with_retry;
 use meridian_transport::metrics::Metrics;
 use meridian_types::Clock;
@@ -36,7 +35,6 @@ use super::http_server::{self, HttpConnection};
 use super::waiting::WaitReason;
 use super::witness::is_witness;
 use super::{LateInitialisedServices, Node, ServingSlot};
-use crate::config::{ClusterSize, NodeConfig};
 use crate::connection_limit::limit_connections;
 use crate::tls::NodeTls;
 use crate::{fd_limit, process};
@@ -184,44 +182,5 @@ async fn start_catalog_raft(State(admin): State<AdminState>) -> impl IntoRespons
     match admin.catalog.start().await {
         Ok(()) => (StatusCode::OK, "started\n".to_owned()),
         Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
-    }
-}
-
-/// Updates the memory bound metric whenever nodes join or leave. Metering adds the ledger's share to the same gauge.
-pub(super) async fn update_memory_bound_metric(
-    config: NodeConfig,
-    region: Region,
-    catalog: CatalogHandle,
-    metrics: Arc<Metrics>,
-) {
-    let (mut changed, mut catalog_changed) = (region.watch_placement(), catalog.watch_applied());
-    let remote_nodes = remote_nodes_lookup(config.node.region.clone(), catalog.clone());
-    let (mut reported_size, mut reported_bytes) = (None, 0);
-    loop {
-        let region_peers = region.placement().nodes().count().saturating_sub(1);
-        let remote_node_count = remote_nodes().len();
-        let size = {
-            let state = catalog.state();
-            let local_region = state.region_by_name(&config.node.region);
-            ClusterSize {
-                region_peers,
-                remote_regions: state.live_regions().count().saturating_sub(1),
-                remote_nodes: remote_node_count,
-                shards: local_region.map_or(0, |row| state.servable_shards(row.origin()).len()),
-            }
-        };
-        if reported_size.replace(size) != Some(size) {
-            let memory_bound = config.memory_bound_for(size);
-            let bytes = i64::try_from(memory_bound.0).unwrap_or(i64::MAX).min(i64::MAX / 2);
-            metrics.memory_bound_bytes.inc_by(bytes - std::mem::replace(&mut reported_bytes, bytes));
-            tracing::info!(%memory_bound, region_peers, remote_node_count, "memory is bounded by the configured limits");
-        }
-        let changed = tokio::select! {
-            changed = changed.changed() => changed.is_ok(),
-            changed = catalog_changed.changed() => changed.is_ok(),
-        };
-        if !changed {
-            return;
-        }
     }
 }

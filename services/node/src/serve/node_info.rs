@@ -28,6 +28,8 @@ const STAT_BLOCK_BYTES: u64 = 512;
 pub(super) struct LocalNodeInfo {
     started_at: Timestamp,
     config_toml: String,
+    /// The value of `limits.memory`, in bytes.
+    configured_memory_bytes: Option<u64>,
     data_dir: PathBuf,
     index_dir: PathBuf,
     serving_slot: ServingSlot,
@@ -44,6 +46,7 @@ impl LocalNodeInfo {
             started_at: node.started_at,
             config_toml: config_toml_result
                 .unwrap_or_else(|error| format!("# cannot display the configuration: {error}\n")),
+            configured_memory_bytes: node.config.limits.memory.map(|memory| memory.0),
             data_dir,
             index_dir,
             serving_slot: serving.clone(),
@@ -87,7 +90,10 @@ impl NodeInfo for LocalNodeInfo {
                 open_files: process::open_file_count(),
                 most_open_files: process::max_open_files(),
                 memory_bound_bytes: memory_bound_bytes.filter(|bytes| *bytes > 0),
-                memory_bytes: machine_memory::available_bytes(),
+                memory_bytes: machine_memory::available_bytes()
+                    .into_iter()
+                    .chain(self.configured_memory_bytes)
+                    .min(),
                 certificates: self.tls.certificate_expiries(),
                 ..v1::NodeCondition::default()
             }

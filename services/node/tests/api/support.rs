@@ -440,6 +440,7 @@ fn node_config(dir: &Path, id: u16, region: RegionName, [client, peer, admin]: [
             uuid: ClusterUuid(uuid::Uuid::new_v4()),
             allow_founding: true,
             founding_delay: Span::millis(0),
+            founding_disks: Vec::new(),
             regions: vec![RegionEntry { id: RegionId(id), name: region.clone(), shards: 4 }],
             nodes: vec![NodeEntry {
                 id: node,
@@ -455,6 +456,7 @@ fn node_config(dir: &Path, id: u16, region: RegionName, [client, peer, admin]: [
             kafka: None,
             schema_registry: None,
             insecure_non_loopback: false,
+            extra: Vec::new(),
         },
         tls: Default::default(),
         auth: Default::default(),

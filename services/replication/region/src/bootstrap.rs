@@ -49,6 +49,9 @@ pub struct ClusterPlan {
     pub founders: Vec<Founder>,
     /// Whether this node may take part in bootstrapping a cluster.
     pub allow_founding: bool,
+    /// Checks that this node's disk may bootstrap a cluster. The result can change while the node waits. The error is a
+    /// message for the log.
+    pub check_founding_disk: Box<dyn Fn() -> Result<(), String> + Send + Sync>,
     /// How long the founder with the lowest id listens for an existing cluster before it bootstraps one.
     pub founding_delay: Duration,
     /// Replicas per shard, used if this node bootstraps its region's placement.
@@ -133,14 +136,24 @@ fn bootstrap_veto_reason(
     }
 }
 
-/// Builds the function that accepts or rejects a peer's `Hello`, based on the catalog.
-pub fn build_peer_validator(catalog: CatalogHandle, allow_founding: bool) -> PeerValidator {
+/// Builds the function that accepts or rejects a peer's `Hello`, based on the catalog. `is_founding_disk` returns
+/// whether [`ClusterPlan::check_founding_disk`] passes.
+pub fn build_peer_validator(
+    catalog: CatalogHandle,
+    allow_founding: bool,
+    is_founding_disk: impl Fn() -> bool + Send + Sync + 'static,
+) -> PeerValidator {
     Arc::new(move |peer: &PeerHello| {
         let state = catalog.state();
         if state.cluster().is_none() {
             // Until the cluster is bootstrapped, founders accept each other without a check of disk UUIDs. The
             // catalog's first command, `Genesis`, then records those UUIDs.
-            return bootstrap_veto_reason(peer.identity.cluster, allow_founding, &catalog).map_or(
+            let veto_reason =
+                bootstrap_veto_reason(peer.identity.cluster, allow_founding, &catalog).or_else(|| {
+                    (!is_founding_disk())
+                        .then(|| "its disk is not listed in cluster.founding_disks".to_owned())
+                });
+            return veto_reason.map_or(
                 Ok(()),
                 |veto_reason| {
                     Err(ApiError::new(
@@ -235,11 +248,15 @@ pub async fn join_cluster(
         // placement group elects a leader much sooner than their catalog group.
         veto_reason = veto_reason
             .or_else(|| bootstrap_veto_reason(local_identity.cluster, plan.allow_founding, placement));
+        let unlisted_disk_message = (plan.check_founding_disk)().err();
         report_status(match (&greeting_outcome, &veto_reason) {
             (GreetingOutcome::NotAdmitted, _) => "waiting to be admitted with `meridian node add`".to_owned(),
             _ if !may_bootstrap => "waiting to be admitted and to receive the catalog".to_owned(),
             (_, Some(_)) => {
                 "this node has no catalog and must not bootstrap a cluster; see this node's log for the reason".to_owned()
+            }
+            _ if unlisted_disk_message.is_some() => {
+                "waiting for cluster.founding_disks to list this node's disk; see this node's log".to_owned()
             }
             (GreetingOutcome::Missing(missing_founders), None) => {
                 let nodes: Vec<String> = missing_founders.keys().map(|node| format!("node {node}")).collect();
@@ -259,6 +276,11 @@ pub async fn join_cluster(
                 "node {} is not a member of the cluster yet and is waiting to be admitted: {}",
                 local_identity.node, plan.admission_command
             )),
+            (GreetingOutcome::Missing(missing_founders), _) if !may_bootstrap => Some(format!(
+                "node {} is waiting to be admitted and to receive the catalog; no response from {}",
+                local_identity.node,
+                missing_founders.into_values().collect::<Vec<_>>().join("; ")
+            )),
             _ if !may_bootstrap => Some(format!(
                 "node {} is waiting to be admitted and to receive the catalog",
                 local_identity.node
@@ -275,6 +297,7 @@ pub async fn join_cluster(
                 }
                 None
             }
+            _ if unlisted_disk_message.is_some() => unlisted_disk_message,
             (GreetingOutcome::Missing(missing_founders), None) => Some(format!(
                 "the cluster is not bootstrapped yet, and this node serves no requests until all \
                  founders are connected: waiting for {}",

@@ -516,6 +516,7 @@ impl ClusterPlan {
                 allow_founding: true,
                 // Bootstrap without delay, because the cluster UUID is new and no existing cluster can have it.
                 founding_delay: Span::millis(0),
+                founding_disks: Vec::new(),
                 regions: regions
                     .map(|r| RegionEntry { id: r.id, name: r.name.clone(), shards: r.shards })
                     .collect(),
@@ -535,6 +536,7 @@ impl ClusterPlan {
                 kafka: node.kafka_port.map(loopback_addr),
                 schema_registry: node.schema_registry_port.map(loopback_addr),
                 insecure_non_loopback: false,
+                extra: Vec::new(),
             },
             tls: if self.secure { security::tls_section() } else { TlsSection::default() },
             auth: AuthSection { required: self.secure },

@@ -140,7 +140,7 @@ fn create_owner_key(args: &NewOwner) -> Outcome {
     if !config.is_founder() {
         return Err(Failure::bad_input(format!(
             "cannot create an owner API key: node {} is not a founder; run this command on a node that \
-             is listed in cluster.founders",
+             is listed in cluster.nodes",
             config.node.id
         )));
     }

@@ -1,0 +1,205 @@
+//! Lowers the default limits until a node's memory bound fits the memory that it may use.
+//!
+//! All defaults shrink by the same factor, each to no less than the minimum at which the node still accepts the largest
+//! batch. A limit that `node.toml` sets is never changed.
+
+use super::validate::MIN_IN_FLIGHT_BYTES;
+use super::{ByteSize, ClusterSize, LimitsSection, NodeConfig};
+
+/// The least memory with which a lightly loaded node runs.
+pub const MIN_MEMORY: ByteSize = ByteSize::from_mib(256);
+
+/// Defaults are lowered in steps of one part in this many.
+const SCALE_STEPS: u64 = 64;
+
+/// A limit whose default depends on the available memory.
+#[derive(Debug)]
+struct ScalableLimit {
+    /// The key in `[limits]`.
+    key: &'static str,
+    minimum: u64,
+    get: fn(&LimitsSection) -> u64,
+    set: fn(&mut LimitsSection, u64),
+}
+
+macro_rules! scalable_limit {
+    (size $key:ident, $minimum:expr) => {
+        ScalableLimit {
+            key: stringify!($key),
+            minimum: $minimum,
+            get: |limits| limits.$key.0,
+            set: |limits, bytes| limits.$key = ByteSize(bytes),
+        }
+    };
+    (count $key:ident, $minimum:expr) => {
+        ScalableLimit {
+            key: stringify!($key),
+            minimum: $minimum,
+            get: |limits| limits.$key as u64,
+            set: |limits, count| limits.$key = count as usize,
+        }
+    };
+}
+
+static SCALABLE_LIMITS: [ScalableLimit; 10] = [
+    scalable_limit!(count connections, 64),
+    scalable_limit!(count requests, 128),
+    scalable_limit!(count subscribers, 64),
+    scalable_limit!(size publish_bytes_in_flight, MIN_IN_FLIGHT_BYTES),
+    scalable_limit!(size delivery_bytes_in_flight, MIN_IN_FLIGHT_BYTES),
+    scalable_limit!(size link_credit_bytes, MIN_IN_FLIGHT_BYTES),
+    scalable_limit!(size latest_by_key_bytes, 8 << 20),
+    scalable_limit!(size group_bytes, 16 << 20),
+    scalable_limit!(size tail_bytes, 8 << 20),
+    scalable_limit!(size index_memory_bytes, 16 << 20),
+];
+
+/// The limits that `node.toml` leaves to their defaults. Empty in a configuration that was not parsed from a file.
+///
+/// All values compare equal, so that configurations with the same settings are equal however they were written.
+#[derive(Clone, Debug, Default)]
+pub struct ScalableLimits(Vec<&'static ScalableLimit>);
+
+impl PartialEq for ScalableLimits {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for ScalableLimits {}
+
+impl ScalableLimits {
+    pub(super) fn absent_from(raw_toml: &toml::Table) -> Self {
+        let is_set = |key: &str| raw_toml.get("limits").is_some_and(|limits| limits.get(key).is_some());
+        Self(SCALABLE_LIMITS.iter().filter(|limit| !is_set(limit.key)).collect())
+    }
+
+    /// Keeps `link_credit_bytes` at its current value from now on, because connections were sized with it.
+    pub(crate) fn freeze_link_credit(&mut self) {
+        self.0.retain(|limit| limit.key != "link_credit_bytes");
+    }
+}
+
+impl LimitsSection {
+    /// These limits, with each scalable one at no more than `steps / SCALE_STEPS` of its default.
+    fn scaled(&self, steps: u64) -> Self {
+        let (defaults, mut scaled) = (Self::default(), self.clone());
+        for limit in &self.scalable.0 {
+            let share = ((limit.get)(&defaults) * steps / SCALE_STEPS).max(limit.minimum);
+            (limit.set)(&mut scaled, share.min((limit.get)(self)));
+        }
+        // Each subscription is also a request, so leave room for an explicit `limits.subscribers`.
+        scaled.requests = scaled.requests.max(scaled.subscribers.saturating_mul(2).min(self.requests));
+        scaled
+    }
+
+    /// Lists the limits that were lowered, as `key = value`.
+    pub(crate) fn lowered_defaults(&self) -> Vec<String> {
+        let defaults = Self::default();
+        let lowered = self.scalable.0.iter().filter(|limit| (limit.get)(self) < (limit.get)(&defaults));
+        let describe = |limit: &&ScalableLimit| {
+            let (key, value) = (limit.key, (limit.get)(self));
+            if key.contains("bytes") {
+                format!("{key} = {}", ByteSize(value))
+            } else {
+                format!("{key} = {value}")
+            }
+        };
+        lowered.map(describe).collect()
+    }
+}
+
+impl NodeConfig {
+    /// Lowers the scalable limits as little as possible so that the memory bound for a cluster of `size` is at most
+    /// `memory`. If the bound cannot fit, they end at their minimums. Never raises a limit.
+    pub(crate) fn fit_limits(&mut self, memory: ByteSize, size: ClusterSize) {
+        let limits = self.limits.clone();
+        for steps in (0..=SCALE_STEPS).rev() {
+            self.limits = limits.scaled(steps);
+            if self.memory_bound_for(size) <= memory {
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::config::tests_support::node_config;
+
+    const ONE_REGION: ClusterSize =
+        ClusterSize { region_peers: 2, remote_regions: 0, remote_nodes: 0, shards: 16 };
+    const THREE_REGIONS: ClusterSize =
+        ClusterSize { region_peers: 2, remote_regions: 2, remote_nodes: 6, shards: 48 };
+
+    fn parse_with_limits(limits: &str) -> Result<NodeConfig, String> {
+        let base = node_config(1, Path::new("x"));
+        let text = format!("{}\n[limits]\n{limits}", base.to_toml().unwrap());
+        NodeConfig::parse(&base.file, &text).map_err(|error| error.to_string())
+    }
+
+    fn fit(limits: &str, memory_mib: u64, size: ClusterSize) -> NodeConfig {
+        let mut config = parse_with_limits(limits).unwrap();
+        config.fit_limits(ByteSize::from_mib(memory_mib), size);
+        config.validate().unwrap();
+        config
+    }
+
+    #[test]
+    fn keeps_defaults_if_they_fit() {
+        let limits = fit("", 8192, THREE_REGIONS).limits;
+        assert_eq!(limits, LimitsSection::default());
+        assert_eq!(limits.lowered_defaults(), Vec::<String>::new());
+    }
+
+    #[test]
+    fn bound_fits_and_uses_most_of_the_memory() {
+        for (memory_mib, size) in
+            [(1536, ONE_REGION), (2048, ONE_REGION), (4096, ONE_REGION), (3072, THREE_REGIONS)]
+        {
+            let bound_mib = fit("", memory_mib, size).memory_bound_for(size).0 >> 20;
+            assert!((memory_mib - 100..=memory_mib).contains(&bound_mib), "{bound_mib} of {memory_mib} MiB");
+        }
+    }
+
+    #[test]
+    fn stops_at_the_minimums() {
+        let limits = fit("", 256, ONE_REGION).limits;
+        for limit in &SCALABLE_LIMITS {
+            assert_eq!((limit.get)(&limits), limit.minimum, "{}", limit.key);
+        }
+        let lowered = limits.lowered_defaults().join(", ");
+        assert!(lowered.contains("connections = 64, ") && lowered.contains("tail_bytes = 8MiB"), "{lowered}");
+    }
+
+    #[test]
+    fn keeps_explicit_limits_even_at_their_default_values() {
+        let limits =
+            fit("connections = 1024\ntail_bytes = '1MiB'\nsubscribers = 500", 512, ONE_REGION).limits;
+        assert_eq!((limits.connections, limits.tail_bytes), (1024, ByteSize::from_mib(1)));
+        assert_eq!((limits.subscribers, limits.requests), (500, 1000));
+        assert_eq!(limits.group_bytes, ByteSize::from_mib(16));
+        assert_eq!(fit("subscribers = 500\nrequests = 10", 512, ONE_REGION).limits.requests, 10);
+    }
+
+    #[test]
+    fn refits_for_a_larger_cluster_without_changing_link_credit() {
+        let (memory, mut config) = (ByteSize::from_mib(4096), fit("", 4096, ONE_REGION));
+        let first_fit = config.limits.clone();
+        config.limits.scalable.freeze_link_credit();
+        config.fit_limits(memory, THREE_REGIONS);
+        assert!(config.memory_bound_for(THREE_REGIONS) <= memory);
+        assert!(config.limits.connections < first_fit.connections);
+        assert_eq!(config.limits.link_credit_bytes, first_fit.link_credit_bytes);
+    }
+
+    #[test]
+    fn rejects_memory_too_small_to_run() {
+        let message = parse_with_limits("memory = '255MiB'").unwrap_err();
+        assert!(message.contains("limits.memory: 255MiB is too small; the minimum is 256MiB"), "{message}");
+        assert_eq!(parse_with_limits("memory = '268435456'").unwrap().limits.memory, Some(MIN_MEMORY));
+    }
+}

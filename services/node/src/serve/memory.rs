@@ -1,0 +1,94 @@
+//! Fits the node's limits to its memory at startup, and reports the memory bound while the node runs.
+//!
+//! The limits are fitted twice: to the cluster that `node.toml` describes, before the node connects to its peers, and to
+//! the cluster's current size, once the node has the catalog. They do not change after that.
+
+use std::sync::Arc;
+
+use meridian_metadata::CatalogHandle;
+use meridian_metadata::catalog::Catalog;
+use meridian_transport::metrics::Metrics;
+
+use crate::config::{ByteSize, ClusterSize, MIN_MEMORY, NodeConfig};
+use crate::machine_memory;
+
+/// The memory that the node may use, or `None` if only the machine limits it.
+fn memory_limit(config: &NodeConfig) -> Option<ByteSize> {
+    config.limits.memory.or_else(|| machine_memory::container_limit_bytes().map(ByteSize))
+}
+
+/// Fits the limits to the cluster that `node.toml` describes.
+pub(super) fn fit_to_configured_cluster(mut config: NodeConfig) -> NodeConfig {
+    if let Some(memory) = memory_limit(&config) {
+        if memory < MIN_MEMORY {
+            tracing::warn!(
+                "the container's memory limit of {memory} is too small, and the node is likely to be killed; raise \
+                 the limit to at least {MIN_MEMORY}"
+            );
+        }
+        config.fit_limits(memory, config.configured_size());
+    }
+    config
+}
+
+/// Fits the limits to the cluster's current size. Call this before the node opens its shards.
+pub(super) fn fit_to_current_cluster(config: &mut NodeConfig, catalog: &Catalog) {
+    let Some(memory) = memory_limit(config) else { return };
+    config.limits.scalable.freeze_link_credit();
+    config.fit_limits(memory, cluster_size(config, catalog));
+    let lowered = config.limits.lowered_defaults().join(", ");
+    if !lowered.is_empty() {
+        tracing::info!(%memory, "lowered the default limits to suit the memory limit: {lowered}");
+    }
+}
+
+fn cluster_size(config: &NodeConfig, catalog: &Catalog) -> ClusterSize {
+    let local_region = catalog.region_by_name(&config.node.region);
+    let local_region_id = local_region.map(|region| region.id);
+    let local_nodes = catalog.nodes().filter(|node| Some(node.region) == local_region_id).count();
+    ClusterSize {
+        region_peers: local_nodes.saturating_sub(1),
+        remote_regions: catalog.live_regions().count().saturating_sub(1),
+        remote_nodes: catalog.nodes().count() - local_nodes,
+        shards: local_region.map_or(0, |region| catalog.servable_shards(region.origin()).len()),
+    }
+}
+
+/// Updates the memory bound metric whenever nodes join or leave. Metering adds the ledger's share to the same gauge.
+pub(super) async fn report_bound(config: NodeConfig, catalog: CatalogHandle, metrics: Arc<Metrics>) {
+    let mut catalog_changes = catalog.watch_applied();
+    let (mut reported_size, mut reported_bytes) = (None, 0);
+    loop {
+        let size = cluster_size(&config, &catalog.state());
+        if reported_size.replace(size) != Some(size) {
+            let memory_bound = config.memory_bound_for(size);
+            let bytes = i64::try_from(memory_bound.0).unwrap_or(i64::MAX).min(i64::MAX / 2);
+            metrics.memory_bound_bytes.inc_by(bytes - std::mem::replace(&mut reported_bytes, bytes));
+            let (region_peers, remote_node_count) = (size.region_peers, size.remote_nodes);
+            tracing::info!(%memory_bound, region_peers, remote_node_count, "memory is bounded by the configured limits");
+            if let Some(memory) = memory_limit(&config).filter(|memory| *memory < memory_bound) {
+                warn_of_excess(&config, memory, size);
+            }
+        }
+        if catalog_changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Warns that the memory bound exceeds `memory`, with the remedy.
+fn warn_of_excess(config: &NodeConfig, memory: ByteSize, size: ClusterSize) {
+    let bound_of =
+        |config: &NodeConfig| ByteSize::from_mib(config.memory_bound_for(size).0.div_ceil(1 << 20));
+    let mut refitted = config.clone();
+    refitted.fit_limits(memory, size);
+    let remedy = if refitted.memory_bound_for(size) <= memory {
+        "the cluster has grown, so restart the node to lower its default limits".to_owned()
+    } else {
+        format!("raise the memory limit to {}, or lower any limits that node.toml sets", bound_of(&refitted))
+    };
+    tracing::warn!(
+        "under full load this node may use {} of memory, which exceeds its limit of {memory}; {remedy}",
+        bound_of(config)
+    );
+}

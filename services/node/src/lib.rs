@@ -28,4 +28,4 @@ pub use meridian_mirror::FaultReason;
 pub use meridian_overview as world;
 pub use meridian_transport::metrics::{MetricDescription, list_metrics};
 pub use serve::{ServeError, serve, serve_with_environment};
-pub use tls::check_certificates;
+pub use tls::{check_certificates, hosts_missing_from_certificate};

@@ -1,10 +1,11 @@
 //! Loads the TLS configuration of a node's three listeners and of its outbound peer connections from the files in
 //! `[tls]`.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use meridian_tls::{ClientTls, ListenerAudience, NodeName, ServerTls, TlsError, TlsFiles};
+use meridian_tls::{CertificateNames, ClientTls, ListenerAudience, NodeName, ServerTls, TlsError, TlsFiles};
 use meridian_transport::metrics::{CertificateLabel, ListenerLabel, Metrics, SettableCounter as _};
 use meridian_types::ClusterUuid;
 use meridian_wire::v1;
@@ -69,6 +70,25 @@ pub fn check_certificates(config: &NodeConfig) -> Vec<(&'static str, TlsError)> 
             Some((listener, ServerTls::check_files(audience, files).err()?))
         })
         .collect()
+}
+
+/// Returns the hosts that the extra listeners advertise and that the client certificate does not name. Returns none if
+/// there is no readable certificate.
+pub fn hosts_missing_from_certificate(config: &NodeConfig) -> Vec<String> {
+    let file = config.tls.client_cert.as_ref().map(|file| config.resolve_path(file));
+    let Some(names) = file.and_then(|file| CertificateNames::from_file(&file).ok()) else {
+        return Vec::new();
+    };
+    let is_named = |host: &str| match host.parse::<IpAddr>() {
+        Ok(ip) => names.ips.contains(&ip),
+        Err(_) => {
+            let wildcard = host.split_once('.').map(|(_, domain)| format!("*.{domain}"));
+            let mut patterns = [Some(host), wildcard.as_deref()].into_iter().flatten();
+            patterns.any(|pattern| names.dns_names.iter().any(|name| name.eq_ignore_ascii_case(pattern)))
+        }
+    };
+    let hosts = config.listen.extra.iter().flat_map(|extra| extra.advertised_hosts());
+    hosts.filter(|host| !is_named(host)).collect()
 }
 
 impl NodeTls {

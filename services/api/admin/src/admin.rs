@@ -1,5 +1,6 @@
 //! Defines [`Admin`], the state of the administrative services. Its methods are in the other modules of this crate.
 
+use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -8,14 +9,20 @@ use meridian_groups::manager::GroupManager;
 use meridian_metering::billing::state::Billing;
 use meridian_reads::context::NodeContext;
 use meridian_reads::reads::Reads;
+use meridian_types::NodeId;
+use parking_lot::Mutex;
 
 use crate::gap_holders::GapHolders;
 use crate::unreachable_addresses::UnreachableAddresses;
+
+/// The gRPC addresses of the nodes in other regions, by the name of an extra listener.
+type RemoteEndpoints = Mutex<BTreeMap<String, BTreeMap<NodeId, String>>>;
 
 #[derive(Default)]
 struct State {
     gap_holders: GapHolders,
     unreachable_addresses: UnreachableAddresses,
+    remote_endpoints: RemoteEndpoints,
 }
 
 /// Manages streams, nodes and shards, and reports the state of the cluster. Cheap to clone.
@@ -59,6 +66,10 @@ impl Admin {
 
     pub fn unreachable_addresses(&self) -> &UnreachableAddresses {
         &self.state.unreachable_addresses
+    }
+
+    pub(crate) fn remote_endpoints(&self) -> &RemoteEndpoints {
+        &self.state.remote_endpoints
     }
 }
 

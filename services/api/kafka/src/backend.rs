@@ -21,6 +21,8 @@ pub struct Peer {
     pub address: SocketAddr,
     /// The identity in the client's TLS certificate, if it presented one.
     pub certificate_identity: Option<String>,
+    /// The name of the extra listener that the client connected to, which selects the brokers' addresses.
+    pub extra_listener: Option<Arc<str>>,
 }
 
 /// The credentials that a client presents.

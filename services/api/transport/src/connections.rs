@@ -53,6 +53,7 @@ struct ConnectionState {
     /// rejected and is then closed.
     exceeded_limit: Option<usize>,
     remote_address: Option<SocketAddr>,
+    extra_listener: Option<Arc<str>>,
     is_encrypted: bool,
     first_byte: OnceLock<u8>,
     certificate: Option<PeerCertificate>,
@@ -117,6 +118,11 @@ impl Connection {
 
     pub fn remote_address(&self) -> Option<SocketAddr> {
         self.0.remote_address
+    }
+
+    /// Returns the name of the extra listener that accepted the connection, or `None` for a default listener.
+    pub fn extra_listener(&self) -> Option<&Arc<str>> {
+        self.0.extra_listener.as_ref()
     }
 
     /// Request bodies that were received and not read yet.
@@ -191,7 +197,12 @@ pub fn accept(
                 if let Some(rejected) = limit_tracker.on_admitted(free_slots) {
                     tracing::info!(max_connections, rejected, "accepting new connections again");
                 }
-                return Some(NewConnection { stream, connection_slot: slot, exceeded_limit: None });
+                return Some(NewConnection {
+                    stream,
+                    connection_slot: slot,
+                    exceeded_limit: None,
+                    extra_listener: None,
+                });
             }
             metrics.refused_connections.inc();
             if limit_tracker.record_rejection() {
@@ -205,6 +216,7 @@ pub fn accept(
                 stream,
                 connection_slot: rejection_permit,
                 exceeded_limit: Some(max_connections),
+                extra_listener: None,
             })
         };
         std::future::ready(accepted.map(admit_connection).transpose())
@@ -243,9 +255,16 @@ pub struct NewConnection {
     stream: TcpStream,
     connection_slot: OwnedSemaphorePermit,
     exceeded_limit: Option<usize>,
+    extra_listener: Option<Arc<str>>,
 }
 
 impl NewConnection {
+    /// Sets the value of [`Connection::extra_listener`].
+    #[must_use]
+    pub fn with_extra_listener(self, extra_listener: Option<Arc<str>>) -> Self {
+        Self { extra_listener, ..self }
+    }
+
     /// Returns whether the connection is over the limit and is open only to receive an error.
     pub fn is_rejected(&self) -> bool {
         self.exceeded_limit.is_some()
@@ -260,7 +279,7 @@ impl NewConnection {
             Some(_) => tokio::time::timeout(REJECTION_GRACE_PERIOD, handshake).await.ok()?,
             None => handshake.await,
         };
-        Some(ClientStream::new(stream.ok()?, self.connection_slot, self.exceeded_limit))
+        Some(ClientStream::new(stream.ok()?, self.connection_slot, self.exceeded_limit, self.extra_listener))
     }
 }
 
@@ -283,9 +302,11 @@ impl ClientStream {
         stream: MaybeTlsStream<TcpStream>,
         slot: OwnedSemaphorePermit,
         exceeded_limit: Option<usize>,
+        extra_listener: Option<Arc<str>>,
     ) -> Self {
         let state = ConnectionState {
             exceeded_limit,
+            extra_listener,
             remote_address: stream.get_ref().peer_addr().ok(),
             is_encrypted: stream.is_encrypted(),
             certificate: stream.certificate().cloned(),

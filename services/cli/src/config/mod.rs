@@ -5,8 +5,8 @@ pub mod keys;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use meridian_node::check_certificates;
 use meridian_node::config::NodeConfig;
+use meridian_node::{check_certificates, hosts_missing_from_certificate};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
 use meridian_tls::TlsError;
@@ -66,6 +66,14 @@ fn find_config_problems(file: &Path) -> Vec<String> {
             problems.push(format!("{file}: invalid TLS configuration for the {listener} listener: {error}"));
         }
     }
+    // Only a warning, because a proxy in front of the listener may present its own certificate.
+    for host in hosts_missing_from_certificate(&config) {
+        eprintln!(
+            "warning: {file}: listen.extra advertises {host}, but tls.client_cert is not valid for that host; \
+             issue a new certificate with `meridian pki issue node {} --config {file}`",
+            config.node.id
+        );
+    }
     problems
 }
 
@@ -79,10 +87,13 @@ pub fn render_example() -> String {
         if keys.is_empty() {
             continue;
         }
-        example_toml += &format!("\n{}{}\n", wrap_comment(&section.description), section.header);
+        // The header of an optional table would enable it, so the whole table is a comment.
+        let prefix = if section.header == "[[listen.extra]]" { "# " } else { "" };
+        example_toml += &format!("\n{}{prefix}{}\n", wrap_comment(&section.description), section.header);
         for (index, (key, line)) in keys.into_iter().enumerate() {
             let separator = if index == 0 { "" } else { "\n" };
-            example_toml += &format!("{separator}{}{line}\n", wrap_comment(&key.description));
+            let line = if prefix.is_empty() { line.as_str() } else { line.trim_start_matches('#') };
+            example_toml += &format!("{separator}{}{prefix}{line}\n", wrap_comment(&key.description));
         }
     }
     example_toml

@@ -116,7 +116,7 @@ impl TlsSection {
     /// Whether the listener with this name in `[listen]` accepts only TLS.
     pub fn requires_tls(&self, listener: &str) -> bool {
         match listener {
-            "client" | "kafka" | "schema_registry" => {
+            "client" | "kafka" | "schema_registry" | "extra.client" | "extra.kafka" => {
                 self.effective_client_mode() == Some(ClientMode::Require)
             }
             "peer" => self.effective_peer_mode() == Some(PeerTlsMode::Require),

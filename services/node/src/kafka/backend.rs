@@ -25,6 +25,10 @@ impl NodeBackend {
     pub fn new(parts: BackendParts) -> Self {
         Self(Arc::new((parts, ViewCache::default())))
     }
+
+    fn caller(&self, peer: &Peer, session: ProtocolSession) -> NodeCaller {
+        NodeCaller { backend: self.clone(), session, extra_listener: peer.extra_listener.clone() }
+    }
 }
 
 impl Backend for NodeBackend {
@@ -37,7 +41,7 @@ impl Backend for NodeBackend {
         };
         let certificate = peer.certificate_identity.as_deref();
         match self.0.0.sessions.authenticate(peer.address, certificate, api_key) {
-            Ok(session) => Ok(NodeCaller { backend: self.clone(), session }),
+            Ok(session) => Ok(self.caller(peer, session)),
             // Replace the gateway's message, because it refers to gRPC metadata, which Kafka clients do not have.
             Err(error) if api_key.or(certificate).is_none() => {
                 let message = "authentication is required: set sasl.mechanism to PLAIN and use an API key as the \
@@ -54,7 +58,7 @@ impl Backend for NodeBackend {
         proof: &ScramProof,
     ) -> Result<(NodeCaller, Signature), ApiError> {
         let (session, signature) = self.0.0.sessions.authenticate_scram(peer.address, proof)?;
-        Ok((NodeCaller { backend: self.clone(), session }, signature))
+        Ok((self.caller(peer, session), signature))
     }
 }
 
@@ -63,6 +67,7 @@ impl Backend for NodeBackend {
 pub(crate) struct NodeCaller {
     backend: NodeBackend,
     session: ProtocolSession,
+    extra_listener: Option<Arc<str>>,
 }
 
 impl NodeCaller {
@@ -71,9 +76,16 @@ impl NodeCaller {
         view_cache.get(parts, row)
     }
 
-    fn brokers(&self) -> Vec<Broker> {
-        let addresses = self.backend.0.0.region.kafka_addresses().into_iter();
-        let to_broker = |(node, address): (NodeId, String)| {
+    /// Returns the live nodes that have a Kafka address for `extra_listener`, or for the default listener.
+    fn brokers(&self, extra_listener: Option<&str>) -> Vec<Broker> {
+        let region = &self.backend.0.0.region;
+        let extra_addresses = extra_listener.map(|name| region.listener_addresses(name));
+        let addresses = region.kafka_addresses().into_iter();
+        let to_broker = |(node, default_address): (NodeId, String)| {
+            let address = match &extra_addresses {
+                Some(extra_addresses) => &extra_addresses.get(&node)?.kafka,
+                None => &default_address,
+            };
             let HostPort { host, port } = address.parse().ok()?;
             Some(Broker { node, host, port })
         };
@@ -108,7 +120,7 @@ impl Caller for NodeCaller {
             // Each region appears to Kafka clients as a separate cluster.
             cluster_id: format!("{}.{}", local_node.cluster, local_node.region),
             local_node: local_node.node,
-            brokers: self.brokers(),
+            brokers: self.brokers(self.extra_listener.as_deref()),
             region: local_node.region.clone(),
             regions: catalog.state().regions().map(|region| region.name.clone()).collect(),
             auto_create_topics: *auto_create_topics,
@@ -275,7 +287,8 @@ impl Caller for NodeCaller {
     }
 
     fn coordinator(&self, group: &str) -> Option<NodeId> {
-        let (coordinator, brokers) = (self.session.group_coordinator(group)?, self.brokers());
+        // The choice must not depend on the client's listener, or one group could have two coordinators.
+        let (coordinator, brokers) = (self.session.group_coordinator(group)?, self.brokers(None));
         if brokers.iter().any(|broker| broker.node == coordinator) {
             return Some(coordinator);
         }

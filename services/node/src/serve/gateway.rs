@@ -28,14 +28,14 @@ use meridian_reads::context::{NodeComponents, NodeContext};
 use meridian_reads::reads::Reads;
 use meridian_sessions::ProtocolSessions;
 use meridian_shard::ShardHost;
-use meridian_transport::connections::{ConnectionSlots, accept};
+use meridian_transport::connections::ConnectionSlots;
 use meridian_transport::listener::{HttpLimits, serve as serve_clients};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tower::Layer as _;
 
 use super::error::ServeError;
-use super::listeners::{ClientListeners, wait_for_failure};
+use super::listeners::{ClientListeners, accept_all, wait_for_failure};
 use super::node_info::LocalNodeInfo;
 use super::routes::{HealthService, build_routes};
 use super::{Node, ServingSlot, kafka, schema_registry};
@@ -136,6 +136,7 @@ impl ClientServers {
         tasks.spawn(admin.clone().poll_gap_holders());
         tasks.spawn(admin.clone().watch_stalls());
         tasks.spawn(meridian_admin::operate::remove_region::run_region_removals(admin.clone()));
+        tasks.spawn(meridian_admin::operate::extra_listeners::poll_other_regions(admin.clone()));
         tasks.spawn(run_overview_sampler(admin.clone()));
         tasks.spawn(activate_when_caught_up(admin.clone()));
         let (routes, health) =
@@ -165,7 +166,7 @@ impl ClientServers {
             ProtocolSessions::new(groups, routes.clone()),
             [ready.clone(), shutdown.clone()],
         );
-        let incoming = accept(listeners.client, "client", connection_slots, node.metrics.clone());
+        let incoming = accept_all(listeners.client, "client", &connection_slots, &node.metrics);
         let grpc_web = GrpcWebHandler::new(gateway, routes.clone());
         let (services, kafka_port) =
             (gateway.metering().layer(routes), node.config.listen.kafka.map(|address| address.port()));

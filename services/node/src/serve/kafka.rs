@@ -11,13 +11,13 @@ use futures::StreamExt as _;
 use meridian_groups::manager::GroupManager;
 use meridian_kafka::{Peer, Settings};
 use meridian_sessions::{AcceptedConnection, ProtocolSessions, handshake_futures};
-use meridian_transport::connections::{ConnectionSlots, accept};
-use tokio::net::TcpListener;
+use meridian_transport::connections::ConnectionSlots;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::Node;
+use super::listeners::{ClientSocket, accept_all};
 use crate::kafka::{BackendParts, NodeBackend};
 
 /// Time after which an idle Kafka connection is closed. It equals the idle timeout of Kafka's own brokers, which
@@ -28,7 +28,7 @@ const CONNECTION_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// cancelled, and stops when `close` is cancelled.
 pub(super) fn serve(
     node: &Node,
-    listeners: Vec<TcpListener>,
+    listeners: Vec<ClientSocket>,
     (groups, routes): (&GroupManager, Routes),
     slots: &ConnectionSlots,
     [ready, close]: [CancellationToken; 2],
@@ -57,11 +57,11 @@ pub(super) fn serve(
         idle_timeout: CONNECTION_IDLE_TIMEOUT,
         client_port: node.config.listen.client.port(),
     };
-    let accept_on = |listener| accept(listener, "kafka", slots.clone(), node.metrics.clone()).boxed();
-    let incoming = futures::stream::select_all(listeners.into_iter().map(accept_on));
+    let incoming = accept_all(listeners, "kafka", slots, &node.metrics);
     let incoming = handshake_futures(incoming, node.tls.client.clone()).map(|handshake| async move {
         let AcceptedConnection { stream, peer_addr, certificate_name } = handshake.await?;
-        Some((stream, Peer { address: peer_addr, certificate_identity: certificate_name }))
+        let extra_listener = stream.connection().extra_listener().cloned();
+        Some((stream, Peer { address: peer_addr, certificate_identity: certificate_name, extra_listener }))
     });
     tokio::spawn(async move {
         if close.run_until_cancelled(ready.cancelled()).await.is_some() {

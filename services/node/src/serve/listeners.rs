@@ -1,10 +1,15 @@
 //! Binds the node's listeners before anything else starts, so that a node that cannot bind its addresses fails without
 //! side effects.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd as _;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::stream::{BoxStream, StreamExt as _, select_all};
+use meridian_transport::connections::{ConnectionSlots, NewConnection, accept};
+use meridian_transport::metrics::Metrics;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
@@ -26,11 +31,47 @@ pub(super) struct Listeners {
 
 /// The listeners for gRPC, Kafka and schema registry clients.
 pub(super) struct ClientListeners {
-    pub client: TcpListener,
+    /// The sockets that accept gRPC clients.
+    pub client: Vec<ClientSocket>,
     /// The sockets that accept Kafka clients. Empty if the Kafka listener is disabled.
-    pub kafka_listeners: Vec<TcpListener>,
+    pub kafka_listeners: Vec<ClientSocket>,
     /// The sockets of the schema registry's REST API. Empty if that listener is disabled.
     pub registry_listeners: Vec<TcpListener>,
+}
+
+/// A bound socket for gRPC or Kafka clients.
+pub(super) struct ClientSocket {
+    socket: TcpListener,
+    /// The name of the socket's `[[listen.extra]]` table, or `None` for a default listener.
+    extra_listener: Option<Arc<str>>,
+}
+
+impl ClientSocket {
+    fn new(socket: TcpListener, extra_listener: Option<&str>) -> Self {
+        Self { socket, extra_listener: extra_listener.map(Arc::from) }
+    }
+
+    pub fn try_clone(&self) -> io::Result<Self> {
+        let socket = TcpListener::from_std(self.socket.as_fd().try_clone_to_owned()?.into())?;
+        Ok(Self { socket, extra_listener: self.extra_listener.clone() })
+    }
+}
+
+/// Accepts connections on all `sockets`, within one connection limit. `protocol` identifies the sockets in logs.
+pub(super) fn accept_all(
+    sockets: Vec<ClientSocket>,
+    protocol: &'static str,
+    slots: &ConnectionSlots,
+    metrics: &Arc<Metrics>,
+) -> BoxStream<'static, io::Result<NewConnection>> {
+    let accept_on = |ClientSocket { socket, extra_listener }: ClientSocket| {
+        accept(socket, protocol, slots.clone(), metrics.clone())
+            .map(move |accepted| {
+                accepted.map(|connection| connection.with_extra_listener(extra_listener.clone()))
+            })
+            .boxed()
+    };
+    select_all(sockets.into_iter().map(accept_on)).boxed()
 }
 
 impl Listeners {
@@ -39,11 +80,24 @@ impl Listeners {
     /// # Errors
     /// An address is in use or is not assigned to this machine.
     pub async fn bind(config: &NodeConfig) -> Result<Self, ServeError> {
-        let client = bind_with_retry("client", config.listen.client).await?;
+        let mut client =
+            vec![ClientSocket::new(bind_with_retry("client", config.listen.client).await?, None)];
         let peer_listener = bind_with_retry("peer", config.listen.peer).await?;
         enlarge_send_buffer(&peer_listener, config.limits.link_credit_bytes_usize());
         let admin = bind_with_retry("admin", config.listen.admin).await?;
-        let kafka_listeners = bind_optional("kafka", config.listen.kafka).await?;
+        let mut kafka_listeners = Vec::new();
+        for socket in bind_optional("kafka", config.listen.kafka).await? {
+            kafka_listeners.push(ClientSocket::new(socket, None));
+        }
+        for extra in &config.listen.extra {
+            let name = Some(extra.name.as_str());
+            if let Some(address) = extra.client {
+                client.push(ClientSocket::new(bind_with_retry("extra.client", address).await?, name));
+            }
+            for socket in bind_optional("extra.kafka", extra.kafka).await? {
+                kafka_listeners.push(ClientSocket::new(socket, name));
+            }
+        }
         let registry_listeners = bind_optional("schema_registry", config.listen.schema_registry).await?;
         let clients = ClientListeners { client, kafka_listeners, registry_listeners };
         Ok(Self { clients, peer: peer_listener, admin })

@@ -95,6 +95,7 @@ impl RaftGroups {
                 replica_rebuild_delay: config.placement.grace.into(),
                 max_queued_replication_bytes: config.limits.replication_bytes.0,
                 kafka_address: config.kafka_address().map(String::from),
+                extra_listeners: config.listen.extra.iter().map(|extra| extra.to_wire()).collect(),
             },
             placement.handle(),
             placement_dialer.clone(),

@@ -6,23 +6,22 @@
 use std::convert::Infallible;
 use std::future::{Ready, pending, ready};
 use std::io;
-use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use meridian_tls::ServerTls;
-use meridian_transport::connections::{ConnectionSlots, accept};
+use meridian_transport::connections::ConnectionSlots;
 use meridian_transport::listener::{HttpLimits, serve};
 use meridian_transport::metrics::Metrics;
 use meridian_types::NodeId;
 use meridian_wire::{ApiError, Reason};
 use parking_lot::RwLock;
-use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 
+use super::listeners::{ClientSocket, accept_all};
 use crate::config::NodeConfig;
 
 /// A node that is still waiting to join starts rejecting clients after this delay plus `cluster.founding_delay`. The
@@ -47,27 +46,28 @@ impl WaitReason {
     /// closes the clients' connections.
     pub async fn reject_clients(
         &self,
-        listener: &TcpListener,
+        sockets: &[ClientSocket],
         config: &NodeConfig,
         tls: ServerTls,
         metrics: Arc<Metrics>,
     ) -> Infallible {
         tokio::time::sleep(config.cluster.founding_delay.get() + CLIENT_REJECT_DELAY).await;
-        self.reject_clients_now(listener, config, tls, metrics).await
+        self.reject_clients_now(sockets, config, tls, metrics).await
     }
 
     /// Like [`Self::reject_clients`], but without first leaving clients in the backlog.
     pub async fn reject_clients_now(
         &self,
-        listener: &TcpListener,
+        sockets: &[ClientSocket],
         config: &NodeConfig,
         tls: ServerTls,
         metrics: Arc<Metrics>,
     ) -> Infallible {
-        match clone_listener(listener) {
-            Ok(listener) => {
+        let sockets: io::Result<Vec<ClientSocket>> = sockets.iter().map(ClientSocket::try_clone).collect();
+        match sockets {
+            Ok(sockets) => {
                 let connection_slots = ConnectionSlots::new(config.limits.connections);
-                let incoming = accept(listener, "client", connection_slots, metrics);
+                let incoming = accept_all(sockets, "client", &connection_slots, &metrics);
                 let max_connection_age = config.tls.connection_age.into();
                 let http_limits = HttpLimits {
                     flow_window_bytes: 128 * 1024,
@@ -85,10 +85,6 @@ impl WaitReason {
         }
         pending().await
     }
-}
-
-fn clone_listener(listener: &TcpListener) -> io::Result<TcpListener> {
-    TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())
 }
 
 /// Answers every call with NOT_READY.

@@ -20,6 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
 use crate::access::*;
+use crate::extra_listeners::add_external_listener;
 use crate::support::*;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -95,7 +96,11 @@ impl TestCertificates {
 
 /// A channel that resumes its TLS session on each new connection.
 fn tls_channel(tls: &ClientTls, node: &TestNode) -> Channel {
-    let (tls, address) = (tls.clone(), node.config.listen.client);
+    tls_channel_to(tls, node.config.listen.client)
+}
+
+fn tls_channel_to(tls: &ClientTls, address: std::net::SocketAddr) -> Channel {
+    let tls = tls.clone();
     let connector = tower::service_fn(move |_: http::Uri| {
         let tls = tls.clone();
         async move {
@@ -111,6 +116,21 @@ async fn who_am_i(channel: &Channel, key: Option<&str>) -> Result<v1::WhoAmIResp
     let message = v1::WhoAmIRequest {};
     let request = key.map_or_else(|| Request::new(message), |key| with_api_key(message, key));
     AccessServiceClient::new(channel.clone()).who_am_i(request).await.map(tonic::Response::into_inner)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn extra_listener_shares_certificate_and_authentication() {
+    let certificates = TestCertificates::new();
+    let node = TestNode::start_with(|config| {
+        certificates.configure(config);
+        add_external_listener(config);
+    })
+    .await;
+    let channel = tls_channel_to(&certificates.client_tls(None), node.config.listen.extra[0].client.unwrap());
+    assert_eq!(api_error(who_am_i(&channel, None).await.unwrap_err()).reason, Reason::Unauthenticated);
+    who_am_i(&channel, Some(&read_owner_key(&node))).await.unwrap();
+    // The certificate names only 127.0.0.1.
+    assert_eq!(meridian_node::hosts_missing_from_certificate(&node.config), ["localhost"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

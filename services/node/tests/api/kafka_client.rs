@@ -36,7 +36,11 @@ pub struct KafkaClient(TcpStream);
 
 impl KafkaClient {
     pub async fn connect(node: &TestNode) -> Self {
-        Self(TcpStream::connect(node.config.listen.kafka.unwrap()).await.unwrap())
+        Self::connect_to(node.config.listen.kafka.unwrap()).await
+    }
+
+    pub async fn connect_to(address: std::net::SocketAddr) -> Self {
+        Self(TcpStream::connect(address).await.unwrap())
     }
 
     async fn send<R: Request>(&mut self, version: i16, request: R) {

@@ -12,6 +12,7 @@ mod contracts;
 mod deletion_protection;
 mod drain;
 mod durable;
+mod extra_listeners;
 mod flood;
 mod forwarding;
 mod groups;

@@ -14,12 +14,13 @@ use meridian_wire::v1::word::Word;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
+use crate::config::RegionConfig;
 use crate::convert::heartbeat_to_wire;
 use crate::driver_clock::DriverClock;
 use crate::driver_runner::DriverRunner;
 use crate::elections;
 use crate::inputs::{AgentEvent, ShardCatalog};
-use crate::region::{Region, RegionConfig};
+use crate::region::Region;
 
 const AGENT_TICK_INTERVAL: Duration = Duration::from_millis(20);
 /// A learner that lags by at most this many frames counts as caught up.
@@ -183,7 +184,7 @@ impl RegionAgent {
             catalog_revision,
             self.region.up_to_date_regions(),
             self.region.link_demands(),
-            self.region.0.config.kafka_address.as_deref(),
+            &self.region.0.config,
         )));
         self.on_event(AgentEvent::Heartbeat(heartbeat));
         self.region.expire_forwards();

@@ -15,6 +15,8 @@ use meridian_types::{
 };
 use meridian_wire::v1::{self, replica_word};
 
+use crate::config::RegionConfig;
+
 /// A peer message that is malformed or not supported by this build.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
@@ -130,13 +132,13 @@ pub(crate) fn replica_message_from_wire(payload: v1::ReplicaWord) -> Result<(Sha
 }
 
 /// Encodes a heartbeat. `catalog_revision` counts the applied catalog changes, `up_to_date_regions` lists the regions
-/// mirrored without a backlog, and `kafka_address` is the node's address for Kafka clients.
+/// mirrored without a backlog, and `config` has the addresses that the node advertises.
 pub(crate) fn heartbeat_to_wire(
     heartbeat: &Heartbeat,
     catalog_revision: u64,
     up_to_date_regions: BTreeSet<RegionName>,
     link_demands: BTreeMap<RegionName, Demand>,
-    kafka_address: Option<&str>,
+    config: &RegionConfig,
 ) -> v1::NodeHeartbeat {
     let demand_to_wire = |(region, Demand { bytes_per_second, weight }): (RegionName, Demand)| {
         v1::LinkDemand { region: region.into(), bytes_per_second, weight }
@@ -149,7 +151,8 @@ pub(crate) fn heartbeat_to_wire(
     v1::NodeHeartbeat {
         unplaced_logs: heartbeat.unplaced_logs.iter().map(log_to_wire).collect(),
         link_demands: link_demands.into_iter().map(demand_to_wire).collect(),
-        kafka: kafka_address.unwrap_or_default().to_owned(),
+        kafka: config.kafka_address.clone().unwrap_or_default(),
+        extra_listeners: config.extra_listeners.clone(),
         abreast: up_to_date_regions.into_iter().map(String::from).collect(),
         catalog: Some(catalog_revision),
         node: heartbeat.node.0,
@@ -166,6 +169,7 @@ pub(crate) fn heartbeat_to_wire(
                 durable: led_shard.durable_seq.0,
             })
             .collect(),
+        ..v1::NodeHeartbeat::default()
     }
 }
 
@@ -193,6 +197,7 @@ pub(crate) fn heartbeat_from_wire(heartbeat: &v1::NodeHeartbeat) -> Result<Heart
         node: NodeId(heartbeat.node),
         boot: Boot(heartbeat.boot),
         is_disk_full: heartbeat.full,
+        is_stopping: heartbeat.stop_phase() == v1::StopPhase::Stopping,
         led_shards: heartbeat.leads.iter().map(decode_led_shard).collect::<Result<_, _>>()?,
     })
 }

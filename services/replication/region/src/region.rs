@@ -21,6 +21,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Extensions;
 
+use crate::config::RegionConfig;
 use crate::convert::{partitioning_to_wire, replica_message_to_wire};
 use crate::feeds::{FollowerFeed, FollowerFeeds};
 use crate::forward::PendingForwards;
@@ -29,25 +30,11 @@ use crate::initial_members::InitialMembers;
 use crate::inputs::{AgentEvent, ShardCatalog};
 use crate::peer_connection::{Connector, PeerConnection, PeerEvent};
 use crate::schemas::SchemaCopies;
+use crate::stop_states::StopStates;
 
 /// Publishes are not forwarded to a node that has missed this many heartbeats, since it may be stalled.
 const MAX_MISSED_HEARTBEATS: u32 = 4;
 const MAX_GAPS_PER_MESSAGE: usize = 1000;
-
-/// Settings for communication among a region's nodes.
-#[derive(Clone, Debug)]
-pub struct RegionConfig {
-    pub heartbeat_interval: Duration,
-    /// A node without a heartbeat for this long counts as dead.
-    pub dead_node_timeout: Duration,
-    /// The replicas of a node that is dead for longer than this are recreated elsewhere.
-    pub replica_rebuild_delay: Duration,
-    /// Maximum bytes of replicated frames that may wait to be written to this node's disk. At this limit, the node
-    /// stops reading from its peers.
-    pub max_queued_replication_bytes: u64,
-    /// The `host:port` at which Kafka clients reach this node, or `None` if it does not serve them.
-    pub kafka_address: Option<String>,
-}
 
 /// The destination of a shard's publishes.
 #[derive(Clone)]
@@ -79,6 +66,7 @@ pub(crate) struct RegionInner {
     pub links: OnceLock<Weak<Links>>,
     schema_copies: OnceLock<Arc<SchemaCopies>>,
     pub pending_forwards: PendingForwards,
+    pub stop_states: StopStates,
     pub agent_events: mpsc::UnboundedSender<AgentEvent>,
     pub shutdown_token: CancellationToken,
     connector: OnceLock<Connector>,
@@ -122,6 +110,8 @@ pub(crate) struct PeerStatus {
     pub link_demands: BTreeMap<RegionName, Demand>,
     /// See [`RegionConfig::kafka_address`].
     pub kafka_address: Option<String>,
+    /// See [`RegionConfig::extra_listeners`].
+    pub extra_listeners: Vec<v1::ListenerAddresses>,
 }
 
 impl Region {
@@ -150,6 +140,7 @@ impl Region {
             links: OnceLock::new(),
             schema_copies: OnceLock::new(),
             pending_forwards: PendingForwards::new(identity.boot_count),
+            stop_states: StopStates::default(),
             agent_events: on_event,
             shutdown_token: CancellationToken::new(),
             connector: OnceLock::new(),
@@ -242,6 +233,9 @@ impl Region {
 
     /// Returns where to send a shard's publishes.
     pub fn route(&self, shard: ShardId) -> Route {
+        if self.0.stop_states.is_paused(shard) {
+            return Route::NoLeader;
+        }
         let handle = self.0.shard_host.get().and_then(|host| host.get(shard));
         let progress = handle.as_ref().map(ShardHandle::progress);
         let elected_leader = self.0.placement.state().shard(shard).and_then(|row| row.leader());
@@ -297,7 +291,7 @@ impl Region {
     }
 
     /// Whether a node has missed fewer than [`MAX_MISSED_HEARTBEATS`] heartbeats.
-    fn is_responsive(&self, node: NodeId) -> bool {
+    pub(crate) fn is_responsive(&self, node: NodeId) -> bool {
         self.heartbeat_age(node)
             .is_some_and(|age| age < MAX_MISSED_HEARTBEATS * self.0.config.heartbeat_interval)
     }
@@ -424,6 +418,23 @@ impl Region {
             live_peers.filter_map(|(node, status)| Some((*node, status.kafka_address.clone()?)));
         peer_addresses
             .chain(self.0.config.kafka_address.clone().map(|address| (self.0.identity.node, address)))
+            .collect()
+    }
+
+    /// Returns this node's extra listeners.
+    pub fn extra_listeners(&self) -> &[v1::ListenerAddresses] {
+        &self.0.config.extra_listeners
+    }
+
+    /// Returns the last known addresses of each node of the region, live or not, that has an extra listener `name`.
+    pub fn listener_addresses(&self, name: &str) -> BTreeMap<NodeId, v1::ListenerAddresses> {
+        let status = self.0.peer_status_by_node.read();
+        let peers = status.iter().map(|(node, status)| (*node, status.extra_listeners.as_slice()));
+        peers
+            .chain([(self.0.identity.node, self.extra_listeners())])
+            .filter_map(|(node, listeners)| {
+                Some((node, listeners.iter().find(|listener| listener.name == name)?.clone()))
+            })
             .collect()
     }
 
@@ -684,6 +695,7 @@ mod tests {
                 up_to_date_regions,
                 link_demands: BTreeMap::new(),
                 kafka_address: None,
+                extra_listeners: Vec::new(),
             }
         };
         let mut region = BTreeMap::from([(NodeId(1), status(Some(7))), (NodeId(2), status(None))]);

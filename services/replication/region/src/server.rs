@@ -128,7 +128,9 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
             let up_to_date_regions =
                 heartbeat.abreast.iter().filter_map(|region| RegionName::new(region.as_str()).ok()).collect();
             let kafka_address = Some(heartbeat.kafka.clone()).filter(|address| !address.is_empty());
+            let extra_listeners = heartbeat.extra_listeners.clone();
             let link_demands = convert::link_demands_from_wire(&heartbeat);
+            inner.stop_states.record_heartbeat(node, &heartbeat);
             let heartbeat = convert::heartbeat_from_wire(&heartbeat)?;
             if heartbeat.node == node {
                 let (received_at, is_disk_full) = (Instant::now(), heartbeat.is_disk_full);
@@ -141,6 +143,7 @@ async fn handle_message(region: &Region, node: NodeId, payload: Word) -> Result<
                         up_to_date_regions,
                         link_demands,
                         kafka_address,
+                        extra_listeners,
                     },
                 );
                 let _ = inner.agent_events.send(AgentEvent::Heartbeat(heartbeat));

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use clap::{Args, Subcommand};
 use meridian_access::PrincipalName;
 use meridian_node::certificates::{self, AuthorityDir, IssuedCertificate};
-use meridian_node::config::TlsSection;
+use meridian_node::config::{ExtraListener, TlsSection};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, output, timestamp};
 use meridian_tls::{CertificateNames, CertificateSubject, NodeName};
@@ -231,6 +231,14 @@ fn init(args: &Init) -> Outcome {
 struct PartialNodeConfig {
     node: Option<NodeSection>,
     cluster: ClusterSection,
+    #[serde(default)]
+    listen: ListenSection,
+}
+
+#[derive(Debug, Default, Deserialize)]
+struct ListenSection {
+    #[serde(default)]
+    extra: Vec<ExtraListener>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -283,10 +291,20 @@ impl PartialNodeConfig {
         }
         let requests = nodes.into_iter().filter(|(id, _)| ids.is_empty() || ids.contains(id));
         let requests = requests.map(|(id, client)| {
-            Ok(NodeCertificateRequest {
-                node: NodeName { cluster, node: NodeId(id) },
-                hosts: vec![url_host(client)?],
-            })
+            let mut hosts = vec![url_host(client)?];
+            if self.node.as_ref().is_some_and(|section| section.id == id) {
+                for host in self.listen.extra.iter().flat_map(ExtraListener::advertised_hosts) {
+                    if !hosts.contains(&host) {
+                        hosts.push(host);
+                    }
+                }
+            } else if !self.listen.extra.is_empty() {
+                eprintln!(
+                    "warning: this file does not list the extra listeners of node {id}; to include their hosts, \
+                     issue that node's certificates with its own node.toml"
+                );
+            }
+            Ok(NodeCertificateRequest { node: NodeName { cluster, node: NodeId(id) }, hosts })
         });
         requests.collect()
     }
@@ -454,6 +472,10 @@ mod tests {
         id = 4
         region = "us"
         advertise_client = "https://d.example:7401"
+        [[listen.extra]]
+        name = "external"
+        advertise_client = "https://d.example.com:7402"
+        advertise_kafka = "d.example:9094"
         [tls]
         client_cert = "made/later.crt"
         [cluster]
@@ -473,8 +495,11 @@ mod tests {
     #[test]
     fn reads_nodes_and_hosts_from_config() {
         let single_host = |host: &str| vec![host.to_owned()];
-        let all_nodes =
-            vec![(1, single_host("10.0.0.1")), (2, single_host("b.example")), (4, single_host("d.example"))];
+        let all_nodes = vec![
+            (1, single_host("10.0.0.1")),
+            (2, single_host("b.example")),
+            (4, vec!["d.example".to_owned(), "d.example.com".to_owned()]),
+        ];
         assert_eq!(certificate_hosts_by_node(&[]), Ok(all_nodes));
         assert_eq!(certificate_hosts_by_node(&[2]), Ok(vec![(2, single_host("b.example"))]));
         assert!(certificate_hosts_by_node(&[3]).unwrap_err().contains("lists nodes 1, 2, 4"));

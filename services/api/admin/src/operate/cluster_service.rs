@@ -11,6 +11,7 @@ use tonic::{Request, Response, Status};
 
 use crate::admin::Admin;
 use crate::digest_stream::{DigestResponses, stream_digests};
+use crate::operate::extra_listeners::{LISTENER_METADATA_KEY, use_listener_endpoints};
 use crate::operate::overview::get_node::describe_node;
 use crate::operate::overview::get_world::cluster_overview;
 use meridian_reads::digest_progress::DigestProgress;
@@ -130,9 +131,15 @@ impl v1::cluster_service_server::ClusterService for ClusterApi {
 
     async fn get_topology(
         &self,
-        _request: Request<v1::GetTopologyRequest>,
+        request: Request<v1::GetTopologyRequest>,
     ) -> Result<Response<v1::GetTopologyResponse>, Status> {
-        Ok(Response::new(self.topology().await))
+        let mut topology = self.topology().await;
+        if let Some(listener) =
+            request.metadata().get(LISTENER_METADATA_KEY).and_then(|name| name.to_str().ok())
+        {
+            use_listener_endpoints(&self.0, listener, &mut topology.nodes);
+        }
+        Ok(Response::new(topology))
     }
 
     async fn get_lag(

@@ -9,6 +9,7 @@ pub mod address_checks;
 pub mod at_risk;
 pub(crate) mod cluster_service;
 pub mod drain;
+pub mod extra_listeners;
 pub mod gauges;
 mod group_gauges;
 pub mod joining;

@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use meridian_metadata::catalog::NodeRow;
+use meridian_transport::connections::Connection;
 use meridian_types::NodeId;
 use meridian_wire::v1::cluster_service_server::ClusterServiceServer;
 use meridian_wire::{
@@ -21,10 +22,12 @@ use tower::Service;
 
 use crate::admin::Admin;
 use crate::operate::cluster_service::ClusterApi;
+use crate::operate::extra_listeners::LISTENER_METADATA_KEY;
 use crate::operate::root_cause::root_cause;
 
 const NODE_HEADER: HeaderName = HeaderName::from_static(NODE_METADATA_KEY);
 const CLUSTER_HEADER: HeaderName = HeaderName::from_static(CLUSTER_METADATA_KEY);
+const LISTENER_HEADER: HeaderName = HeaderName::from_static(LISTENER_METADATA_KEY);
 const PRINCIPAL_HEADER: HeaderName = HeaderName::from_static(PRINCIPAL_METADATA_KEY);
 
 /// Whether a call comes directly from a client or was forwarded by another node.
@@ -68,7 +71,7 @@ impl Service<Request<Body>> for NodeProxy {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let Some(admin) = self.admin.get().cloned() else {
             let error = ApiError::new(Reason::NotReady, "this node has not opened its shards yet");
             return Box::pin(std::future::ready(Ok(Status::from(error).into_http())));
@@ -80,6 +83,9 @@ impl Service<Request<Body>> for NodeProxy {
         {
             let error = ApiError::new(Reason::NodeRemoved, format!("node {node} was permanently removed"));
             return Box::pin(std::future::ready(Ok(Status::from(error).into_http())));
+        }
+        if caller == Caller::Client {
+            set_listener_header(&mut request);
         }
         Box::pin(async move {
             let response = match forward_target(&admin, caller, request.headers()) {
@@ -97,6 +103,16 @@ impl Service<Request<Body>> for NodeProxy {
             response.headers_mut().insert(NODE_HEADER, HeaderValue::from(admin.local_node().node.0));
             Ok(response)
         })
+    }
+}
+
+/// Records which extra listener accepted a client's call, if any. A value that the client sent is discarded.
+fn set_listener_header(request: &mut Request<Body>) {
+    let listener = request.extensions().get::<Connection>().and_then(Connection::extra_listener);
+    let listener = listener.and_then(|name| HeaderValue::from_str(name).ok());
+    request.headers_mut().remove(LISTENER_HEADER);
+    if let Some(listener) = listener {
+        request.headers_mut().insert(LISTENER_HEADER, listener);
     }
 }
 

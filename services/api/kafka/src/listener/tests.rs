@@ -37,7 +37,11 @@ struct TestClient {
 impl TestClient {
     fn connect(backend: &FakeBackend) -> Self {
         let (io, server_io) = tokio::io::duplex(64 * 1024);
-        let peer = Peer { address: ([127, 0, 0, 1], 50_000).into(), certificate_identity: None };
+        let peer = Peer {
+            address: ([127, 0, 0, 1], 50_000).into(),
+            certificate_identity: None,
+            extra_listener: None,
+        };
         let incoming = futures::stream::iter([ready(Some((server_io, peer)))]);
         let shutdown = CancellationToken::new();
         let listener = tokio::spawn(serve(incoming, backend.clone(), SETTINGS, shutdown.clone()));

@@ -110,9 +110,10 @@ fn find_insecure_settings(settings: &NodeConfig) -> Vec<(Verdict, String, &'stat
         let mut listeners = listen.named_addresses().into_iter();
         listeners.any(|(name, address)| name == listener && !address.ip().is_loopback())
     };
-    let exposed_client_listener = listen.named_addresses().into_iter().find(|(name, address)| {
-        ["client", "kafka", "schema_registry"].contains(name) && !address.ip().is_loopback()
-    });
+    let exposed_client_listener = listen
+        .named_addresses()
+        .into_iter()
+        .find(|(name, address)| !["peer", "admin"].contains(name) && !address.ip().is_loopback());
     let mut insecure_settings = Vec::new();
     if let Some((_, address)) = exposed_client_listener.filter(|_| !auth.required) {
         insecure_settings.push((

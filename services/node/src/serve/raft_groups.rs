@@ -19,7 +19,7 @@ use meridian_region::{
     build_peer_validator, join_cluster, join_region, reconcile_catalog_members, reconcile_nodes,
     report_feature_level, run_auto_restore, wait_until_excluded,
 };
-use meridian_types::{Clock, Origin};
+use meridian_types::{Clock, DiskUuid, Origin};
 use tokio::task::JoinSet;
 
 use super::Node;
@@ -27,7 +27,7 @@ use super::error::ServeError;
 use super::waiting::WaitReason;
 use super::witness::is_witness;
 use crate::config::{NodeConfig, RaftSection, Span};
-use crate::data_dir::DataDir;
+use crate::data_dir::{DataDir, check_founding_disk};
 use crate::fatal::log_and_abort;
 use crate::peer_dialer::PeerDialer;
 use crate::tls::NodeTls;
@@ -86,7 +86,10 @@ impl RaftGroups {
                 }
             };
         let durable_marks = Arc::new(DurableMarks::default());
-        let peer_validator = build_peer_validator(catalog.clone(), config.cluster.allow_founding);
+        let peer_validator = build_peer_validator(catalog.clone(), config.cluster.allow_founding, {
+            let (config, disk) = (config.clone(), local_node.disk);
+            move || check_founding_disk(&config, disk).is_ok()
+        });
         let (region, agent) = RegionAgent::new(
             local_node.clone(),
             RegionConfig {
@@ -155,7 +158,7 @@ impl RaftGroups {
             catalog.clone(),
             clock.clone(),
         ));
-        let bootstrap_plan = cluster_plan(&node.config);
+        let bootstrap_plan = cluster_plan(&node.config, node.local_node.disk);
         let report_wait_reason = |reason: String| wait_reason.set(Some(reason));
         join_cluster(
             &bootstrap_plan,
@@ -238,7 +241,7 @@ fn local_origin(config: &NodeConfig, state: &Catalog) -> Origin {
     catalog_origin.unwrap_or(Origin::first(configured_id.unwrap_or_default()))
 }
 
-fn cluster_plan(config: &NodeConfig) -> ClusterPlan {
+fn cluster_plan(config: &NodeConfig, disk: DiskUuid) -> ClusterPlan {
     let regions = config.cluster.regions.iter();
     let to_founder = |node: &crate::config::NodeEntry| {
         Some(Founder {
@@ -255,6 +258,10 @@ fn cluster_plan(config: &NodeConfig) -> ClusterPlan {
             .collect(),
         founders: config.cluster.nodes.iter().filter_map(to_founder).collect(),
         allow_founding: config.cluster.allow_founding,
+        check_founding_disk: Box::new({
+            let config = config.clone();
+            move || check_founding_disk(&config, disk)
+        }),
         founding_delay: config.cluster.founding_delay.into(),
         replication_factor: config.placement.replication,
         peer_and_client_addresses: config.advertised_addresses(),

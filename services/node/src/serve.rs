@@ -10,6 +10,7 @@ mod gateway;
 mod http_server;
 mod kafka;
 mod listeners;
+mod memory;
 mod mirror;
 mod node_info;
 mod peers;
@@ -24,6 +25,7 @@ mod witness;
 
 use std::sync::{Arc, OnceLock};
 
+use futures::future::OptionFuture;
 use meridian_admin::admin::Admin;
 use meridian_batch::MaybeTraces;
 use meridian_gateway::grpc_web::GrpcWebHandler;
@@ -42,7 +44,6 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::error::ServeError;
 
-use self::admin::update_memory_bound_metric;
 use self::gateway::{ClientServers, build_services};
 use self::listeners::{ClientListeners, Listeners, wait_for_failure};
 use self::mirror::Mirror;
@@ -95,7 +96,7 @@ struct LateInitialisedServices {
     wait_reason: WaitReason,
 }
 
-/// Runs a node until `stop` is cancelled, then drains the node.
+/// Runs a node until `stop` is cancelled, then hands over its leadership and drains it.
 ///
 /// The node runs on its own runtime of `runtime.workers` threads. When this function returns, the node's tasks have
 /// ended and its files and sockets are closed. Dropping the future stops the node in the background.
@@ -119,6 +120,7 @@ pub async fn serve_with_environment(
 ) -> Result<(), ServeError> {
     let config = telemetry::apply_env_overrides(config);
     fd_limit::raise_fd_limit(config.limits.connections + MAX_OPEN_REJECTED_CONNECTIONS)?;
+    let config = memory::fit_to_configured_cluster(config);
     let tls = NodeTls::read(&config).map_err(|(listener, source)| ServeError::Tls { listener, source })?;
     let mut data_dir = DataDir::open(&config)?;
     data_dir.check_not_superseded()?;
@@ -187,6 +189,7 @@ async fn run_components(
     }
     let serve_result = match join_result {
         Some(Ok(())) => {
+            memory::fit_to_current_cluster(&mut node.config, &node.catalog.state());
             let first_failure = async {
                 tokio::select! {
                     cause = wait_for_failure("peer", &mut peer_server) => cause,
@@ -283,7 +286,7 @@ async fn serve_shards(
     let admin = build_services(node, host, &mirror.links, &late_services.serving_slot);
     let _ = late_services.admin.set(admin.clone());
     let (config, metrics) = (node.config.clone(), node.metrics.clone());
-    tasks.spawn(update_memory_bound_metric(config, node.region.clone(), node.catalog.clone(), metrics));
+    tasks.spawn(memory::report_bound(config, node.catalog.clone(), metrics));
     let mut client_servers = ClientServers::start(node, admin.clone(), listeners).await?;
     *late_services.serving_slot.write() = Some((admin, client_servers.grpc_web_handler()));
     let fatal_error = tokio::select! {
@@ -292,8 +295,15 @@ async fn serve_shards(
         error = fatal_error => Some(error),
         () = stop.cancelled() => None,
     };
+    node.region.begin_stop(&node.catalog);
+    client_servers.report_not_serving().await;
+    let is_planned = fatal_error.is_none();
+    if is_planned {
+        node.region.hand_over_shards().await;
+    }
     tracing::info!("draining");
-    client_servers.drain().await;
+    let raft_handover = is_planned.then(|| Box::pin(node.region.hand_over_raft_groups(&node.catalog)));
+    tokio::join!(client_servers.drain(), OptionFuture::from(raft_handover));
     mirror.stop();
     fatal_error.map_or(Ok(()), Err)
 }

@@ -438,8 +438,14 @@ impl SimCluster {
         let logs = process.hosts.iter().map(|(shard, host)| (*shard, host.replica.log_end().seq));
         let unplaced_logs =
             logs.filter(|(shard, end)| *end > Seq::ZERO && placement.shard(*shard).is_none()).collect();
-        let heartbeat =
-            Heartbeat { node: pid.node, boot: process.boot_number, is_disk_full, led_shards, unplaced_logs };
+        let heartbeat = Heartbeat {
+            node: pid.node,
+            boot: process.boot_number,
+            is_disk_full,
+            is_stopping: false,
+            led_shards,
+            unplaced_logs,
+        };
         // Send to every node that this process knows, including survivors that have moved to another incarnation.
         let group = self.placement_group_of(pid.node);
         let is_recipient = |node: &&Node| node.placement_group == group || placement.node(node.id).is_some();

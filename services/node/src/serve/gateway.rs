@@ -1,8 +1,9 @@
 //! Runs the gateway: the client, Kafka and schema registry listeners, and their background tasks.
 //!
 //! Publishes and reads are rejected until the node is the leader or a follower of each of its shards. Reads are also
-//! accepted once the node has given up waiting for the shards' leaders. At shutdown the gateway stops first: it rejects
-//! new requests and gives in-flight requests five seconds. If a listener fails, the node stops.
+//! accepted once the node has given up waiting for the shards' leaders. At shutdown the gateway stops once the node has
+//! handed over its shards: it rejects new requests and gives in-flight requests five seconds. If a listener fails, the
+//! node stops.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -238,9 +239,13 @@ impl ClientServers {
         }
     }
 
+    /// Fails gRPC health checks from now on. Requests are still served.
+    pub async fn report_not_serving(&mut self) {
+        self.health.set_serving(false).await;
+    }
+
     /// Rejects new requests and waits for in-flight ones.
     pub async fn drain(mut self) {
-        self.health.set_serving(false).await;
         self.admin.drain();
         self.shutdown.cancel();
         tokio::join!(

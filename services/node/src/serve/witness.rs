@@ -33,7 +33,10 @@ pub(super) async fn serve(
     let (tls, metrics) = (node.tls.client.clone(), node.metrics.clone());
     tokio::select! {
         never = Box::pin(reason.reject_clients_now(&client, &node.config, tls, metrics)) => match never {},
-        error = fatal_error => Err(error),
-        () = stop.cancelled() => Ok(()),
+        error = fatal_error => return Err(error),
+        () = stop.cancelled() => {}
     }
+    node.region.begin_stop(&node.catalog);
+    Box::pin(node.region.hand_over_raft_groups(&node.catalog)).await;
+    Ok(())
 }

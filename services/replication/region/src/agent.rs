@@ -10,6 +10,7 @@ use meridian_metadata::placement::Placement;
 use meridian_metadata::{GroupHandle, Role};
 use meridian_mirror::{Dialer, DurableMarks, NodeIdentity, PeerValidator};
 use meridian_types::{NodeId, Seq, ShardId, Timestamp};
+use meridian_wire::v1::StopPhase;
 use meridian_wire::v1::word::Word;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -86,6 +87,7 @@ impl RegionAgent {
                     self.region.expire_forwards();
                     self.step(Input::StateChanged);
                 }
+                () = self.region.0.stop_states.local_changed.notified() => self.send_heartbeat().await,
                 _ = ticks.tick() => {
                     self.start_or_stop_driver().await;
                     self.step(Input::Tick);
@@ -179,13 +181,15 @@ impl RegionAgent {
         // Send the heartbeat to all nodes, so that whichever node next runs the driver knows immediately which nodes
         // are alive.
         let catalog_revision = self.region.0.shard_catalog.revision();
-        self.region.0.broadcast(&Word::Heartbeat(heartbeat_to_wire(
+        let mut wire_heartbeat = heartbeat_to_wire(
             &heartbeat,
             catalog_revision,
             self.region.up_to_date_regions(),
             self.region.link_demands(),
             &self.region.0.config,
-        )));
+        );
+        self.region.0.stop_states.add_to_heartbeat(&mut wire_heartbeat);
+        self.region.0.broadcast(&Word::Heartbeat(wire_heartbeat));
         self.on_event(AgentEvent::Heartbeat(heartbeat));
         self.region.expire_forwards();
     }
@@ -223,6 +227,7 @@ impl RegionAgent {
                 });
             }
         }
-        Heartbeat { node, boot, is_disk_full, led_shards, unplaced_logs }
+        let is_stopping = inner.stop_states.phase(node) == StopPhase::Stopping;
+        Heartbeat { node, boot, is_disk_full, is_stopping, led_shards, unplaced_logs }
     }
 }

@@ -18,6 +18,7 @@ mod feeds;
 mod forward;
 mod freshness;
 mod gaps;
+mod handover;
 mod holders;
 mod incarnation;
 mod initial_members;
@@ -35,6 +36,7 @@ mod schemas;
 mod server;
 mod sources;
 mod split_brain;
+mod stop_states;
 #[cfg(test)]
 mod tests_support;
 

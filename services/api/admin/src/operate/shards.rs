@@ -128,5 +128,10 @@ fn shard_to_wire(
         committed: local_progress.map_or(0, |progress| progress.committed_seq.0),
         applied: local_progress.map_or(0, |progress| progress.applied.0),
         damaged: local_progress.is_some_and(|progress| progress.is_damaged),
+        caught_up: Some(
+            leader.is_some()
+                && leader == local_leader
+                && local_progress.is_some_and(|progress| progress.is_caught_up && !progress.is_damaged),
+        ),
     }
 }

@@ -31,7 +31,9 @@ const DEFAULT_PUBLISH_TIMEOUT: Duration = Duration::from_secs(30);
 const SUGGESTED_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a batch waits for its shard to elect a leader before the publish fails with NOT_LEADER.
 const ELECTION_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
-const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const ELECTION_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Suggested delay before a retry after NOT_LEADER. It is short because the retry waits for the election on the node.
+const NOT_LEADER_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Returns the error for a shard queue that stayed full until the client's deadline.
 pub(crate) fn queue_full_error() -> ApiError {
@@ -570,7 +572,7 @@ pub(crate) fn publish_error(error: PublishError) -> ApiError {
         PublishError::Stopped => ApiError::new(Reason::NotReady, message).retry_after(SUGGESTED_RETRY_DELAY),
         PublishError::Rejected(rejection) => match rejection {
             PublishRejection::NotLeader => {
-                ApiError::new(Reason::NotLeader, message).retry_after(SUGGESTED_RETRY_DELAY)
+                ApiError::new(Reason::NotLeader, message).retry_after(NOT_LEADER_RETRY_DELAY)
             }
             PublishRejection::ProducerFenced { current, .. } => {
                 ApiError::new(Reason::ProducerFenced, message).with("epoch", current)

@@ -187,7 +187,7 @@ impl PlacementDriver {
         let eligibility = |node| LeaderEligibility {
             is_live: self.is_live(placement, node, now),
             is_preferred: self.is_preferred_leader(placement, node),
-            failed_to_lead: avoided_node == Some(node),
+            is_avoided: avoided_node == Some(node) || self.liveness.is_stopping(node),
         };
         if let Some((node, boot)) = election.choose_winner(shard, row, eligibility, &self.config, now) {
             plan.propose(
@@ -228,9 +228,9 @@ impl PlacementDriver {
         state.node(node).is_some() && self.liveness.is_live(node, now)
     }
 
-    /// Whether the node is a good choice as leader: it is active and its disk is not full.
+    /// Whether the node is a good choice as leader: it is active, is not stopping and has disk space.
     pub(super) fn is_preferred_leader(&self, state: &Placement, node: NodeId) -> bool {
-        state.is_active(node) && !self.liveness.is_disk_full(node)
+        state.is_active(node) && !self.liveness.is_disk_full(node) && !self.liveness.is_stopping(node)
     }
 
     pub(super) fn can_take_replica(&self, state: &Placement, node: NodeId, now: Timestamp) -> bool {

@@ -55,10 +55,10 @@ struct FenceAttempts {
 pub(super) struct LeaderEligibility {
     /// Whether the node is live. A node that is not live cannot be elected.
     pub is_live: bool,
-    /// Whether the node is not draining and has disk space.
+    /// Whether the node is neither draining nor stopping, and has disk space.
     pub is_preferred: bool,
-    /// Whether the node won the last election but failed to lead.
-    pub failed_to_lead: bool,
+    /// Whether the node is stopping, or won the last election but failed to lead.
+    pub is_avoided: bool,
 }
 
 impl ElectionRound {
@@ -136,13 +136,13 @@ impl ElectionRound {
             .filter_map(|node| Some((*node, *self.promises.get(node)?)))
             .filter(|(node, promise)| eligibility(*node).is_live && may_win(promise))
             .max_by_key(|(node, promise)| {
-                let LeaderEligibility { is_preferred, failed_to_lead, .. } = eligibility(*node);
+                let LeaderEligibility { is_preferred, is_avoided, .. } = eligibility(*node);
                 // For a mirrored shard, prefer the longest log even on a draining node, because that log may be the
                 // only copy of the data.
                 let candidate_priority = if is_mirror {
-                    (!failed_to_lead, promise.log_end, is_preferred)
+                    (!is_avoided, promise.log_end, is_preferred)
                 } else {
-                    (is_preferred && !failed_to_lead, promise.log_end, true)
+                    (is_preferred && !is_avoided, promise.log_end, true)
                 };
                 (candidate_priority, rank(Ranking::Leader, shard, *node))
             });

@@ -37,6 +37,8 @@ pub struct Heartbeat {
     pub boot: Boot,
     /// Whether the node's free disk space has fallen to the reserved minimum. Such a node takes no new replicas.
     pub is_disk_full: bool,
+    /// Whether the node is about to exit. It gives up leadership, but keeps its replicas.
+    pub is_stopping: bool,
     pub led_shards: Vec<LeaderReport>,
     /// The end of each log that the node holds of a shard without a replica set, as after a restore.
     pub unplaced_logs: BTreeMap<ShardId, Seq>,

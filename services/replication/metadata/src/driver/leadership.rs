@@ -11,6 +11,9 @@ use super::effect::ElectionResult;
 use super::tracker::{Announcement, ShardContext, ShardTracker, StepPlan};
 use crate::placement::{ElectedLeader, Placement, PlacementChange, majority_size};
 
+/// Minimum time between leadership transfers of a shard whose leader is stopping, and so cannot wait long.
+const STOP_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
 impl PlacementDriver {
     /// Checks the health of a shard's elected leader, and plans at most one action for the shard.
     pub(super) fn supervise_leader(
@@ -86,6 +89,8 @@ impl PlacementDriver {
             "the leader is unreachable"
         } else if self.liveness.boot_number(leader.node) > leader.boot {
             "the leader restarted"
+        } else if self.liveness.is_stopping(leader.node) {
+            "the leader is stopping"
         } else if !state.is_active(leader.node) {
             "the leader is draining"
         } else if self.liveness.is_disk_full(leader.node) {
@@ -135,7 +140,7 @@ impl PlacementDriver {
 
     /// Returns whether the leader should hand over to another member. A draining leader needs one other member that can
     /// lead. A leader with a full disk needs a majority with free space, because a completely full disk cannot record
-    /// an election promise.
+    /// an election promise. A stopping leader needs a majority that stays.
     fn must_transfer_leadership(
         &self,
         ctx: ShardContext<'_>,
@@ -148,11 +153,13 @@ impl PlacementDriver {
         };
         let min_leader_candidates =
             if placement.is_active(elected.node) { majority_size(&row.members) } else { 1 };
+        let retry_interval = match self.liveness.is_stopping(elected.node) {
+            true => STOP_RETRY_INTERVAL,
+            false => self.config.transfer_retry_interval,
+        };
         !self.is_preferred_leader(placement, elected.node)
             && row.members.iter().filter(can_lead).count() >= min_leader_candidates
-            && tracker
-                .last_leader_transfer_at
-                .is_none_or(|ctx| has_elapsed(ctx, now, self.config.transfer_retry_interval))
+            && tracker.last_leader_transfer_at.is_none_or(|ctx| has_elapsed(ctx, now, retry_interval))
     }
 
     /// Returns how long an elected node has to start leading. The time doubles with each consecutive failure, so that a

@@ -26,6 +26,7 @@ struct NodeStatus {
     last_heartbeat_at: Option<Timestamp>,
     suspected_at: Option<Timestamp>,
     disk_full: bool,
+    is_stopping: bool,
     led_shards: BTreeMap<ShardId, LeaderReport>,
     unplaced_logs: BTreeMap<ShardId, Seq>,
 }
@@ -57,6 +58,7 @@ impl Liveness {
             last_heartbeat_at: Some(now),
             suspected_at: None,
             disk_full: heartbeat.is_disk_full,
+            is_stopping: heartbeat.is_stopping,
             led_shards: heartbeat.led_shards.into_iter().map(|report| (report.shard, report)).collect(),
             unplaced_logs: heartbeat.unplaced_logs,
         };
@@ -114,6 +116,10 @@ impl Liveness {
     /// Whether the node's free disk space is down to the reserve.
     pub fn is_disk_full(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|status| status.disk_full)
+    }
+
+    pub(super) fn is_stopping(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|status| status.is_stopping)
     }
 
     /// The node's latest boot number, which increases with each restart. 0 if unknown.

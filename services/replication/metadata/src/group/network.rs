@@ -13,7 +13,8 @@ use openraft::BasicNode;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tonic::{Code, Response, Status};
 
@@ -152,6 +153,22 @@ impl<M: StateMachine> RaftNetworkV2<TypeConfig> for Peer<M> {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         self.request_vote(rpc, option, true).await
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        rpc: TransferLeaderRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
+        let node = self.node()?;
+        let mut client = self.peers.client(node).map_err(unreachable_error)?;
+        let request = v1::RaftTransferLeaderRequest {
+            header: Some(self.peers.build_header(node)),
+            vote: Some(vote_to_wire(rpc.from_leader())),
+            target: *rpc.to_node_id(),
+            last_log_id: rpc.last_log_id().map(log_id_to_wire),
+        };
+        client.transfer_leader(request).await.map(|_| Ok(())).map_err(unreachable_error)
     }
 
     async fn full_snapshot(

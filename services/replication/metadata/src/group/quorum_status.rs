@@ -1,7 +1,8 @@
 //! Reports a Raft group's voters and leader as one node sees them. The report is available even when the group has no
-//! leader and cannot commit anything.
+//! leader and cannot commit anything. A stopping leader uses it to find a successor.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -48,9 +49,7 @@ impl<M: StateMachine> SharedGroupState<M> {
             leader,
         }
     }
-}
 
-impl<M: StateMachine> SharedGroupState<M> {
     /// Returns those of `nodes` that respond within `timeout`.
     pub(super) async fn probe_nodes(&self, nodes: &BTreeSet<NodeId>, timeout: Duration) -> Vec<NodeId> {
         let probes = nodes.iter().map(|node| async move {
@@ -102,6 +101,27 @@ impl<M: StateMachine> GroupHandle<M> {
             Some(QuorumStatus::from_wire(shared.request_status(node, Vec::new(), timeout).await?))
         });
         task.await.ok().flatten()
+    }
+
+    /// Tells leaders not to transfer leadership to this node, because it is stopping.
+    pub fn decline_leadership(&self) {
+        self.0.accepts_leadership.store(false, Ordering::Relaxed);
+    }
+
+    /// Whether `node` responds within `timeout` that leadership may be transferred to it.
+    pub async fn accepts_leadership(&self, node: NodeId, timeout: Duration) -> bool {
+        let probe = self.run_on_runtime(move |shared| async move {
+            shared.request_status(node, Vec::new(), timeout).await
+        });
+        matches!(probe.await, Ok(Some(status)) if status.accepts_leadership)
+    }
+
+    /// Makes this node, if it leads, stop accepting proposals and ask `target` to start an election. The transfer
+    /// cannot be cancelled: if it fails, the group is unavailable until its next election.
+    pub async fn transfer_leadership(&self, target: NodeId) {
+        if let Some(raft) = self.0.running_raft() {
+            let _ = raft.trigger().transfer_leader(target.0.into()).await;
+        }
     }
 
     /// Probes the nodes in `suspects` from this node and from each node in `witnesses`. Returns a map from each

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use meridian_types::NodeId;
@@ -13,7 +14,7 @@ use meridian_wire::v1::raft_propose_response::Result as ProposeResult;
 use meridian_wire::v1::raft_service_server::{RaftService, RaftServiceServer};
 use meridian_wire::v1::raft_snapshot_chunk::Chunk;
 use meridian_wire::{ApiError, ConnectedNode, Reason};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
 use tokio::time::Instant;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
@@ -91,10 +92,9 @@ fn capped_deadline(timeout_ms: u64) -> Instant {
 impl<M: StateMachine> RaftServer<M> {
     async fn append(
         &self,
-        request: Request<v1::RaftAppendRequest>,
+        request: v1::RaftAppendRequest,
     ) -> Result<Response<v1::RaftAppendResponse>, Status> {
         self.run(|shared| async move {
-            let request = request.into_inner();
             let raft = validate_request(&shared, request.header.as_ref())?;
             let from = NodeId(request.header.as_ref().map_or(0, |header| header.from_node));
             let append_request = AppendEntriesRequest {
@@ -125,12 +125,8 @@ impl<M: StateMachine> RaftServer<M> {
         .await
     }
 
-    async fn vote(
-        &self,
-        request: Request<v1::RaftVoteRequest>,
-    ) -> Result<Response<v1::RaftVoteResponse>, Status> {
+    async fn vote(&self, request: v1::RaftVoteRequest) -> Result<Response<v1::RaftVoteResponse>, Status> {
         self.run(|shared| async move {
-            let request = request.into_inner();
             let raft = validate_request(&shared, request.header.as_ref())?;
             let mut vote_request = VoteRequest::new(
                 vote_from_wire(request.vote.as_ref()).map_err(invalid_argument)?,
@@ -182,10 +178,9 @@ impl<M: StateMachine> RaftServer<M> {
 
     async fn propose(
         &self,
-        request: Request<v1::RaftProposeRequest>,
+        request: v1::RaftProposeRequest,
     ) -> Result<Response<v1::RaftProposeResponse>, Status> {
         self.run(|shared| async move {
-            let request = request.into_inner();
             let raft = validate_request(&shared, request.header.as_ref())?;
             M::check_supported(&request.command)
                 .map_err(|error| Status::from(ApiError::new(Reason::VersionUnsupported, error.0)))?;
@@ -209,10 +204,9 @@ impl<M: StateMachine> RaftServer<M> {
 
     async fn barrier(
         &self,
-        request: Request<v1::RaftBarrierRequest>,
+        request: v1::RaftBarrierRequest,
     ) -> Result<Response<v1::RaftBarrierResponse>, Status> {
         self.run(|shared| async move {
-            let request = request.into_inner();
             let raft = validate_request(&shared, request.header.as_ref())?;
             let result = match shared.local_read_index(&raft, capped_deadline(request.timeout_ms)).await {
                 AttemptOutcome::Done(index) => BarrierResult::ReadIndex(index),
@@ -227,35 +221,45 @@ impl<M: StateMachine> RaftServer<M> {
         })
         .await
     }
-}
 
-impl<M: StateMachine> RaftServer<M> {
     async fn report_quorum_status(
         &self,
-        request: Request<v1::RaftStandingRequest>,
+        request: v1::RaftStandingRequest,
     ) -> Result<Response<v1::RaftStandingResponse>, Status> {
         self.run(|shared| async move {
-            let request = request.into_inner();
             let raft = validate_request(&shared, request.header.as_ref())?;
             let nodes_to_probe: BTreeSet<NodeId> = request.probe.into_iter().map(NodeId).collect();
             let reachable_node_ids = shared.probe_nodes(&nodes_to_probe, PROBE_TIMEOUT).await;
             let reachable_node_ids = reachable_node_ids.into_iter().map(|node| node.0).collect();
             Ok(v1::RaftStandingResponse {
                 heard: reachable_node_ids,
+                accepts_leadership: shared.accepts_leadership.load(Ordering::Relaxed),
                 ..shared.quorum_status(&raft).to_wire()
             })
         })
         .await
     }
-}
 
-impl<M: StateMachine> RaftServer<M> {
+    async fn transfer_leader(
+        &self,
+        request: v1::RaftTransferLeaderRequest,
+    ) -> Result<Response<v1::RaftEmpty>, Status> {
+        self.run(|shared| async move {
+            let raft = validate_request(&shared, request.header.as_ref())?;
+            let vote = vote_from_wire(request.vote.as_ref()).map_err(invalid_argument)?;
+            let last_log_id = request.last_log_id.as_ref().map(log_id_from_wire);
+            let transfer = TransferLeaderRequest::new(vote, request.target, last_log_id);
+            raft.handle_transfer_leader(transfer).await.map_err(raft_error)?.map_err(raft_error)?;
+            Ok(v1::RaftEmpty {})
+        })
+        .await
+    }
+
     async fn catch_up(
         &self,
-        request: Request<v1::RaftCatchUpRequest>,
+        request: v1::RaftCatchUpRequest,
     ) -> Result<Response<v1::RaftCatchUpResponse>, Status> {
         self.run(|shared| async move {
-            let request = request.into_inner();
             validate_request(&shared, request.header.as_ref())?;
             let applied_entries =
                 shared.wait_for_applied(request.entries, capped_deadline(request.timeout_ms)).await;
@@ -300,26 +304,30 @@ impl RaftRouter {
     }
 }
 
+/// Passes a unary request to the given method of its group's server.
+macro_rules! dispatch {
+    ($router:ident, $method:ident, $request:ident) => {
+        match $router.route_to_placement($request.get_ref().header.as_ref(), $request.extensions())? {
+            Some(placement) => placement.$method($request.into_inner()).await,
+            None => $router.catalog.$method($request.into_inner()).await,
+        }
+    };
+}
+
 #[tonic::async_trait]
 impl RaftService for RaftRouter {
     async fn append(
         &self,
         request: Request<v1::RaftAppendRequest>,
     ) -> Result<Response<v1::RaftAppendResponse>, Status> {
-        match self.route_to_placement(request.get_ref().header.as_ref(), request.extensions())? {
-            Some(placement) => placement.append(request).await,
-            None => self.catalog.append(request).await,
-        }
+        dispatch!(self, append, request)
     }
 
     async fn vote(
         &self,
         request: Request<v1::RaftVoteRequest>,
     ) -> Result<Response<v1::RaftVoteResponse>, Status> {
-        match self.route_to_placement(request.get_ref().header.as_ref(), request.extensions())? {
-            Some(placement) => placement.vote(request).await,
-            None => self.catalog.vote(request).await,
-        }
+        dispatch!(self, vote, request)
     }
 
     async fn install_snapshot(
@@ -343,40 +351,35 @@ impl RaftService for RaftRouter {
         &self,
         request: Request<v1::RaftProposeRequest>,
     ) -> Result<Response<v1::RaftProposeResponse>, Status> {
-        match self.route_to_placement(request.get_ref().header.as_ref(), request.extensions())? {
-            Some(placement) => placement.propose(request).await,
-            None => self.catalog.propose(request).await,
-        }
+        dispatch!(self, propose, request)
     }
 
     async fn barrier(
         &self,
         request: Request<v1::RaftBarrierRequest>,
     ) -> Result<Response<v1::RaftBarrierResponse>, Status> {
-        match self.route_to_placement(request.get_ref().header.as_ref(), request.extensions())? {
-            Some(placement) => placement.barrier(request).await,
-            None => self.catalog.barrier(request).await,
-        }
+        dispatch!(self, barrier, request)
     }
 
     async fn standing(
         &self,
         request: Request<v1::RaftStandingRequest>,
     ) -> Result<Response<v1::RaftStandingResponse>, Status> {
-        match self.route_to_placement(request.get_ref().header.as_ref(), request.extensions())? {
-            Some(placement) => placement.report_quorum_status(request).await,
-            None => self.catalog.report_quorum_status(request).await,
-        }
+        dispatch!(self, report_quorum_status, request)
     }
 
     async fn catch_up(
         &self,
         request: Request<v1::RaftCatchUpRequest>,
     ) -> Result<Response<v1::RaftCatchUpResponse>, Status> {
-        match self.route_to_placement(request.get_ref().header.as_ref(), request.extensions())? {
-            Some(placement) => placement.catch_up(request).await,
-            None => self.catalog.catch_up(request).await,
-        }
+        dispatch!(self, catch_up, request)
+    }
+
+    async fn transfer_leader(
+        &self,
+        request: Request<v1::RaftTransferLeaderRequest>,
+    ) -> Result<Response<v1::RaftEmpty>, Status> {
+        dispatch!(self, transfer_leader, request)
     }
 }
 

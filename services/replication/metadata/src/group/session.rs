@@ -34,6 +34,7 @@ pub(super) struct SharedGroupState<M: StateMachine> {
     /// leader until a later vote, which may never come.
     pub last_leader_contact: parking_lot::Mutex<Option<(NodeId, Instant)>>,
     pub lease: parking_lot::Mutex<ReadLease>,
+    pub accepts_leadership: AtomicBool,
     on_fatal: FatalHandler,
     session: ArcSwapOption<RaftSession<M>>,
     lifecycle_lock: Mutex<()>,
@@ -70,6 +71,7 @@ impl<M: StateMachine> SharedGroupState<M> {
             snapshot_install_permit: Semaphore::new(1),
             last_leader_contact: parking_lot::Mutex::new(None),
             lease: parking_lot::Mutex::default(),
+            accepts_leadership: AtomicBool::new(true),
             on_fatal,
             session: ArcSwapOption::empty(),
             lifecycle_lock: Mutex::new(()),

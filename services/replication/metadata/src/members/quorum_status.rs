@@ -27,7 +27,7 @@ impl QuorumStatus {
         v1::RaftStandingResponse {
             configs: self.voter_sets.iter().map(encode_voters).collect(),
             leader: self.leader.map(|node| node.0),
-            heard: Vec::new(),
+            ..v1::RaftStandingResponse::default()
         }
     }
 

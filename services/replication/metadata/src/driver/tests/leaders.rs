@@ -37,6 +37,7 @@ fn new_driver_uses_seeded_heartbeats() {
             node: NodeId(node),
             boot: Boot(1),
             is_disk_full: false,
+            is_stopping: false,
             led_shards: Vec::new(),
             unplaced_logs: Default::default(),
         };
@@ -53,6 +54,7 @@ fn new_driver_uses_seeded_heartbeats() {
         node: NodeId(1),
         boot: Boot(1),
         is_disk_full: false,
+        is_stopping: false,
         led_shards: Vec::new(),
         unplaced_logs: Default::default(),
     };

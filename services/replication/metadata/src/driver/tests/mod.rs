@@ -6,6 +6,7 @@ mod property;
 mod repairs;
 mod replicas;
 mod sim_cluster;
+mod stopping;
 
 use std::time::Duration;
 
@@ -65,6 +66,7 @@ pub(super) struct Harness {
     pub fence_requests: Vec<(NodeId, ShardId, LeaderEpoch)>,
     pub announcements: Vec<(NodeId, ElectionResult)>,
     pub disk_full_nodes: Vec<u32>,
+    pub stopping_nodes: Vec<u32>,
     /// Whether leaders report, in their heartbeats, that they have committed a frame in their epoch.
     pub reports_commit_in_epoch: bool,
     pub reported_durable_seq: u64,
@@ -85,6 +87,7 @@ impl Harness {
             fence_requests: Vec::new(),
             announcements: Vec::new(),
             disk_full_nodes: Vec::new(),
+            stopping_nodes: Vec::new(),
             reports_commit_in_epoch: true,
             reported_durable_seq: 0,
             caught_up_learner: None,
@@ -170,6 +173,7 @@ impl Harness {
             node: NodeId(node),
             boot,
             is_disk_full,
+            is_stopping: self.stopping_nodes.contains(&node),
             led_shards,
             unplaced_logs: Default::default(),
         }));

@@ -136,6 +136,7 @@ fn mirror_of_another_region_is_placed_on_the_survivor_that_stores_it() {
             node: NodeId(survivor),
             boot: Boot(1),
             is_disk_full: false,
+            is_stopping: false,
             led_shards: Vec::new(),
             unplaced_logs: [(mirror, Seq(5))].into(),
         }));

@@ -65,6 +65,7 @@ impl SimCluster {
             node: id,
             boot: Boot(node.boot_number),
             is_disk_full: false,
+            is_stopping: false,
             led_shards,
             unplaced_logs: Default::default(),
         };

@@ -1,0 +1,115 @@
+//! Tracks which nodes of the region are stopping, and which shards' publishes are paused for a handover.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use meridian_types::{NodeId, ShardId};
+use meridian_wire::v1::{NodeHeartbeat, StopPhase};
+use parking_lot::RwLock;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// Maximum time for which a stopping node pauses publishes. A pause also expires this long after its last
+/// announcement, in case the node is killed.
+pub(crate) const MAX_PAUSE: Duration = Duration::from_millis(250);
+
+struct StopState {
+    phase: StopPhase,
+    paused_shards: BTreeSet<ShardId>,
+    updated_at: Instant,
+}
+
+/// The stop state of each node, including the local one once it begins to stop.
+#[derive(Default)]
+pub(crate) struct StopStates {
+    states: RwLock<BTreeMap<NodeId, StopState>>,
+    /// Notified when the local node's state has changed, so that a heartbeat is sent at once.
+    pub local_changed: Notify,
+}
+
+impl StopStates {
+    pub fn set_local(&self, node: NodeId, phase: StopPhase, paused_shards: &BTreeSet<ShardId>) {
+        let previous = self.insert(node, phase, paused_shards.clone());
+        if previous.is_none_or(|state| state.phase != phase || state.paused_shards != *paused_shards) {
+            self.local_changed.notify_one();
+        }
+    }
+
+    pub fn record_heartbeat(&self, node: NodeId, heartbeat: &NodeHeartbeat) {
+        let paused_shards = heartbeat.paused_shards.iter().filter_map(|shard| ShardId::try_from(shard).ok());
+        self.insert(node, heartbeat.stop_phase(), paused_shards.collect());
+    }
+
+    fn insert(&self, node: NodeId, phase: StopPhase, paused_shards: BTreeSet<ShardId>) -> Option<StopState> {
+        self.states.write().insert(node, StopState { phase, paused_shards, updated_at: Instant::now() })
+    }
+
+    /// Adds the local node's state to one of its own heartbeats.
+    pub fn add_to_heartbeat(&self, heartbeat: &mut NodeHeartbeat) {
+        heartbeat.set_stop_phase(StopPhase::Running);
+        if let Some(state) = self.states.read().get(&NodeId(heartbeat.node)) {
+            heartbeat.set_stop_phase(state.phase);
+            heartbeat.paused_shards = state.paused_shards.iter().map(|shard| (*shard).into()).collect();
+        }
+    }
+
+    /// Returns `Unspecified` for a node that has not reported a phase.
+    pub fn phase(&self, node: NodeId) -> StopPhase {
+        self.states.read().get(&node).map_or(StopPhase::Unspecified, |state| state.phase)
+    }
+
+    pub fn is_stopping(&self, node: NodeId) -> bool {
+        matches!(self.phase(node), StopPhase::Preparing | StopPhase::Stopping)
+    }
+
+    /// Whether new batches for `shard` should wait, because its leader is about to change.
+    pub fn is_paused(&self, shard: ShardId) -> bool {
+        let pauses_shard = |state: &StopState| {
+            state.paused_shards.contains(&shard) && state.updated_at.elapsed() < MAX_PAUSE
+        };
+        self.states.read().values().any(pauses_shard)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::{Origin, RegionId, ShardNo};
+
+    use super::*;
+
+    const NODE: NodeId = NodeId(1);
+
+    fn shard(number: u16) -> ShardId {
+        ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(number) }
+    }
+
+    fn send_heartbeat(sender: &StopStates, receiver: &StopStates) {
+        let mut heartbeat = NodeHeartbeat { node: NODE.0, ..NodeHeartbeat::default() };
+        sender.add_to_heartbeat(&mut heartbeat);
+        receiver.record_heartbeat(NODE, &heartbeat);
+    }
+
+    #[test]
+    fn heartbeats_carry_the_phase_and_the_paused_shards() {
+        let (local, peer) = (StopStates::default(), StopStates::default());
+        peer.record_heartbeat(NODE, &NodeHeartbeat::default());
+        assert_eq!(peer.phase(NODE), StopPhase::Unspecified, "an older release reports no phase");
+        local.set_local(NODE, StopPhase::Preparing, &[shard(1)].into());
+        send_heartbeat(&local, &peer);
+        for states in [&local, &peer] {
+            assert!(states.is_stopping(NODE) && states.is_paused(shard(1)) && !states.is_paused(shard(2)));
+        }
+        let restarted = StopStates::default();
+        send_heartbeat(&restarted, &peer);
+        assert_eq!(peer.phase(NODE), StopPhase::Running);
+        assert!(!peer.is_paused(shard(1)));
+    }
+
+    #[test]
+    fn pause_expires_without_heartbeats() {
+        let states = StopStates::default();
+        states.insert(NODE, StopPhase::Stopping, [shard(1)].into());
+        states.states.write().get_mut(&NODE).unwrap().updated_at -= MAX_PAUSE;
+        assert!(!states.is_paused(shard(1)));
+    }
+}

@@ -24,6 +24,7 @@ pub(crate) fn stream_to_wire(catalog: &Catalog, tenant: &str, row: &StreamRow) -
         version: row.version,
         effective_max_message_bytes: message_bytes(&settings.labels).map(|bytes| bytes as u64),
         effective_cleanup_policy: policy.into(),
+        has_contract: catalog.schemas().tenant(row.tenant).contract(row.id).is_some(),
         shards: row
             .shards
             .map(|shards| v1::ShardRange { first: shards.first.into(), count: shards.count.into() }),

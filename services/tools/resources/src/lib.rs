@@ -1,1 +1,34 @@
 //! Declarative resources, and the reconcilers that make a cluster match them.
+//!
+//! The Kubernetes operator and `meridian apply` share this crate, which knows nothing about Kubernetes or files.
+//!
+//! A [`Resource`] holds a spec in canonical form: names are filled in, defaults are omitted, and units have one
+//! spelling. The cluster's objects are read into the same form. A [`Change`] is the difference between the two, so an
+//! exported resource never differs from its object, and a setting that is removed from a spec returns to its default.
+
+mod account;
+mod change;
+mod cluster;
+mod error;
+mod grant;
+mod group;
+mod object;
+mod observer;
+mod resource;
+mod schema;
+mod stream;
+mod tenant;
+mod units;
+
+pub use account::ServiceAccountSpec;
+pub use change::{Action, Change, FieldChange};
+pub use cluster::{Cluster, concurrently};
+pub use error::Error;
+pub use grant::{GrantSpec, Role};
+pub use group::{GroupSpec, QueueSpec, Scope, StartPosition};
+pub use object::{API_VERSION, DeletionPolicy, Kind, ObjectId};
+pub use resource::{Resource, Spec};
+pub use schema::{Compatibility, CompatibilityPolicy, SchemaFormat, SchemaReference, SchemaSpec};
+pub use stream::{Contract, Enforcement, Priority, RegionRetention, StreamSpec};
+pub use tenant::{Quota, RegionRef, TenantSpec};
+pub use units::{Period, Size};

@@ -1,0 +1,139 @@
+//! Tests of validation and planning, for every kind.
+
+use meridian_types::TenantName;
+use serde_json::json;
+
+use super::*;
+use crate::object::{DeletionPolicy, Kind};
+
+fn tenant(name: &str) -> TenantName {
+    TenantName::new(name).unwrap()
+}
+
+fn resource(kind: Kind, spec: Value) -> Result<Resource, Error> {
+    Resource::new("orders", &tenant("shop"), Spec::deserialize(kind, spec).unwrap())
+}
+
+fn plan(kind: Kind, old: Value, new: Value) -> Result<Option<Change>, Error> {
+    let has_own_shards = old.get("regions").is_some();
+    let revision = StreamRevision { version: 1, has_own_shards };
+    let current = Observed { spec: resource(kind, old).unwrap().spec, revision };
+    Change::plan(&resource(kind, new).unwrap(), Some(current))
+}
+
+fn summary(kind: Kind, old: Value, new: Value) -> String {
+    plan(kind, old, new).unwrap().unwrap().to_string()
+}
+
+#[test]
+fn spelling_and_explicit_defaults_are_not_changes() {
+    let old =
+        json!({"retention": "7d", "regions": ["eu", "us"], "labels": {"kafka.max.message.bytes": "2097152"}});
+    let new = json!({
+        "partitions": 4, "retention": "168h", "retentionBytes": "unlimited", "regions": ["us", "eu"],
+        "maxMessageBytes": "2Mi", "priority": "normal", "minRegions": 0, "contract": {}, "deletionPolicy": "Delete",
+    });
+    assert_eq!(plan(Kind::Stream, old, new), Ok(None));
+
+    let queue = json!({"lease": "30s", "maxTries": 5, "delay": "0s", "deadLetters": "jobs.orders.dead"});
+    let new = json!({"stream": "jobs", "scope": "region", "start": "latest", "queue": queue});
+    assert_eq!(plan(Kind::Group, json!({"stream": "jobs", "queue": {}}), new), Ok(None));
+    assert_eq!(plan(Kind::Tenant, json!({}), json!({"namespaces": ["a"], "quota": {}})), Ok(None));
+    assert_eq!(plan(Kind::ServiceAccount, json!({}), json!({"rotationPeriod": "30d"})), Ok(None));
+}
+
+#[test]
+fn removed_settings_return_to_their_defaults() {
+    let old = json!({"retention": "7d", "deletionProtection": true, "contract": {"owner": "ada"}});
+    assert_eq!(
+        summary(Kind::Stream, old, json!({"partitions": 8})),
+        "update stream shop/orders: contract.owner ada -> (default), deletionProtection true -> (default), \
+         partitions 4 -> 8, retention 7d -> (default)"
+    );
+    assert_eq!(
+        summary(Kind::Tenant, json!({"quota": {"streams": 0}}), json!({})),
+        "update tenant orders: quota.streams 0 -> (default)"
+    );
+}
+
+#[test]
+fn rejects_changes_that_the_object_cannot_make() {
+    for (kind, old, new) in [
+        (Kind::Stream, json!({"partitions": 8}), json!({})),
+        (Kind::Stream, json!({}), json!({"regions": ["eu"]})),
+        (Kind::Stream, json!({}), json!({"priority": "high"})),
+        (Kind::Group, json!({"stream": "a", "scope": "global"}), json!({"stream": "a"})),
+        (Kind::Group, json!({"stream": "a"}), json!({"stream": "a", "queue": {}})),
+        (Kind::Group, json!({"stream": "a", "queue": {}}), json!({"stream": "a"})),
+    ] {
+        assert_eq!(plan(kind, old, new.clone()).unwrap_err().reason(), "ImmutableField", "{new}");
+    }
+}
+
+#[test]
+fn flags_changes_that_can_delete_events() {
+    let loses_data = |old, new| plan(Kind::Stream, old, new).unwrap().unwrap().data_loss.is_some();
+    let archive = json!({"retention": "1d", "regionRetention": {"eu": {"retention": "unlimited"}}});
+    assert!(loses_data(json!({}), json!({"retentionBytes": "1GiB"})));
+    assert!(loses_data(archive.clone(), json!({"retention": "1d"})));
+    assert!(loses_data(json!({"regions": ["eu", "us"]}), json!({"regions": ["eu"]})));
+    assert!(!loses_data(json!({"retention": "1d"}), archive));
+    assert!(!loses_data(json!({"regions": ["eu"]}), json!({})));
+}
+
+#[test]
+fn invalid_specs_name_the_field() {
+    for (kind, spec, field) in [
+        (Kind::Stream, json!({"partitions": 0}), "partitions"),
+        (Kind::Stream, json!({"name": "a b"}), "name"),
+        (
+            Kind::Stream,
+            json!({"regionRetention": {"eu": {"retention": "5s"}}}),
+            "regionRetention.eu.retention",
+        ),
+        (Kind::Stream, json!({"maxMessageBytes": "9MiB"}), "maxMessageBytes"),
+        (Kind::Stream, json!({"tenant": "bank"}), "tenant"),
+        (Kind::Group, json!({"stream": "a", "queue": {"lease": "1d"}}), "queue.lease"),
+        (Kind::Schema, json!({"format": "avro", "text": " "}), "text"),
+        (Kind::ServiceAccount, json!({"rotationPeriod": "1s"}), "rotationPeriod"),
+        (Kind::Grant, json!({"serviceAccount": "a", "role": "owner", "stream": "bank/*"}), "stream"),
+        (Kind::Grant, json!({"serviceAccount": "a", "role": "owner", "stream": "b", "group": "c"}), "role"),
+        (Kind::Tenant, json!({"quota": {"storedBytes": "much"}}), "quota.storedBytes"),
+    ] {
+        let message = resource(kind, spec).unwrap_err().to_string();
+        assert!(message.starts_with(&format!("spec.{field}: ")), "{message}");
+    }
+    assert!(resource(Kind::Tenant, json!({"name": "system"})).is_err());
+}
+
+#[test]
+fn grant_has_one_identity_in_both_spellings() {
+    let by_account = json!({"serviceAccount": "app", "role": "consumer", "stream": "a", "group": "b"});
+    let by_principal = json!({"principal": "service:app", "role": "consumer", "stream": "a@b"});
+    let grant = resource(Kind::Grant, by_account).unwrap();
+    assert_eq!(grant.id().to_string(), "grant service:app consumer shop/a@b");
+    assert_eq!(resource(Kind::Grant, by_principal), Ok(grant));
+}
+
+#[test]
+fn namespace_selects_only_among_its_tenants() {
+    let select = |spec: Value, allowed: &[&str]| {
+        let allowed: Vec<TenantName> = allowed.iter().copied().map(tenant).collect();
+        Spec::deserialize(Kind::Stream, spec)
+            .unwrap()
+            .select_tenant("web", &allowed)
+            .map_err(|error| error.reason())
+    };
+    assert_eq!(select(json!({}), &["shop"]), Ok(tenant("shop")));
+    assert_eq!(select(json!({"tenant": "bank"}), &["shop", "bank"]), Ok(tenant("bank")));
+    assert_eq!(select(json!({"tenant": "bank"}), &["shop"]), Err("TenantNotAllowed"));
+    assert_eq!(select(json!({}), &[]), Err("TenantNotAllowed"));
+    assert_eq!(select(json!({}), &["shop", "bank"]), Err("InvalidSpec"));
+}
+
+#[test]
+fn data_is_retained_and_access_is_revoked_by_default() {
+    let policy = |kind| Spec::deserialize(kind, json!({})).unwrap().deletion_policy();
+    assert_eq!([Kind::Tenant, Kind::Stream].map(policy), [DeletionPolicy::Retain; 2]);
+    assert_eq!(policy(Kind::ServiceAccount), DeletionPolicy::Delete);
+}

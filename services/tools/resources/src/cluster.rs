@@ -1,0 +1,221 @@
+//! Plans, applies, deletes and exports resources of any kind in one cluster.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, StreamExt as _, stream};
+use meridian_sdk::{Admin, Client, ClientOptions, v1};
+use meridian_types::TenantName;
+use parking_lot::Mutex;
+
+use crate::account::{Accounts, principal};
+use crate::change::{Change, Observed};
+use crate::error::{Error, found};
+use crate::grant::parse_grant_name;
+use crate::object::{Kind, ObjectId};
+use crate::observer::Observer;
+use crate::resource::{Resource, Spec};
+use crate::stream::StreamRevision;
+
+/// Number of concurrent calls. The catalog commits concurrent changes together.
+const CONCURRENCY: usize = 64;
+
+/// Runs a bounded number of futures at a time, and returns their results in order.
+pub fn concurrently<'a, I, F>(futures: I) -> BoxFuture<'a, Vec<F::Output>>
+where
+    I: Iterator<Item = F> + Send + 'a,
+    F: Future + Send + 'a,
+    F::Output: Send + 'a,
+{
+    stream::iter(futures).buffered(CONCURRENCY).collect::<Vec<_>>().boxed()
+}
+
+/// The reconcilers for one cluster. Regional groups belong to the region that the client connects to.
+#[derive(Clone)]
+pub struct Cluster(Arc<Inner>);
+
+struct Inner {
+    client: Client,
+    options: ClientOptions,
+    tenant_admins: Mutex<HashMap<TenantName, Admin>>,
+    /// Held while a service account is checked and changed, so that two tenants cannot both claim a name.
+    account_lock: tokio::sync::Mutex<()>,
+}
+
+impl Cluster {
+    /// `client` must not use [`Client::in_own_tenant`]. The clients for other tenants get `options`.
+    pub fn new(client: Client, options: ClientOptions) -> Self {
+        let (tenant_admins, account_lock) = Default::default();
+        Self(Arc::new(Inner { client, options, tenant_admins, account_lock }))
+    }
+
+    /// Returns a client for a tenant's objects of one kind.
+    fn admin(&self, kind: Kind, tenant: &TenantName) -> Result<Admin, Error> {
+        if matches!(kind, Kind::Tenant | Kind::ServiceAccount | Kind::Grant) {
+            return Ok(self.0.client.admin());
+        }
+        let mut admins = self.0.tenant_admins.lock();
+        if let Some(admin) = admins.get(tenant) {
+            return Ok(admin.clone());
+        }
+        let options = ClientOptions { tenant: tenant.clone(), ..self.0.options.clone() };
+        let admin = self.0.client.with_options(options)?.admin();
+        admins.insert(tenant.clone(), admin.clone());
+        Ok(admin)
+    }
+
+    /// Makes one object match its resource. Returns the change, or `None` if none was needed.
+    ///
+    /// # Errors
+    /// See [`Error::reason`].
+    pub async fn reconcile(&self, resource: &Resource) -> Result<Option<Change>, Error> {
+        let observer = Observer::default();
+        let change = self.plan_one(&observer, resource).await?;
+        if let Some(change) = &change {
+            self.apply(change).await?;
+        }
+        Ok(change)
+    }
+
+    /// Returns the change that each resource needs, in order. Only groups, schemas and contracts cost a call each.
+    pub async fn plan(&self, resources: &[Resource]) -> Vec<Result<Option<Change>, Error>> {
+        let observer = Observer::for_objects(resources.iter().map(Resource::id));
+        let plans = concurrently(resources.iter().map(|resource| self.plan_one(&observer, resource)));
+        plans.await
+    }
+
+    fn plan_one<'a>(
+        &'a self,
+        observer: &'a Observer,
+        resource: &'a Resource,
+    ) -> BoxFuture<'a, Result<Option<Change>, Error>> {
+        Box::pin(async move {
+            let admin = self.admin(resource.id.kind, &resource.id.tenant)?;
+            let mut current = observer.read(&admin, &resource.id).await?;
+            if let Spec::Schema(desired) = &resource.spec {
+                let latest = match current {
+                    Some(Observed { spec: Spec::Schema(latest), .. }) => Some(latest),
+                    _ => None,
+                };
+                current = Box::pin(desired.compare(&admin, latest)).await?.map(Observed::new);
+            }
+            Change::plan(resource, current)
+        })
+    }
+
+    /// Applies a planned change. After a failure, a new plan has the part that remains.
+    ///
+    /// # Errors
+    /// See [`Error::reason`].
+    pub fn apply<'a>(&'a self, change: &'a Change) -> BoxFuture<'a, Result<(), Error>> {
+        /// Returns the current spec, which has the same kind as the desired one.
+        macro_rules! current {
+            ($kind:ident) => {
+                match &change.current {
+                    Some(Observed { spec: Spec::$kind(spec), .. }) => Some(spec),
+                    _ => None,
+                }
+            };
+        }
+        Box::pin(async move {
+            let id = &change.id;
+            let admin = self.admin(id.kind, &id.tenant)?;
+            match &change.desired {
+                Spec::Tenant(spec) => Box::pin(spec.apply(&admin, current!(Tenant))).await,
+                Spec::Schema(spec) => Box::pin(spec.apply(&admin, current!(Schema))).await,
+                Spec::Stream(spec) => {
+                    let revision =
+                        change.current.as_ref().map_or(StreamRevision::default(), |row| row.revision);
+                    Box::pin(spec.apply(&admin, current!(Stream), revision)).await
+                }
+                Spec::Group(spec) => Box::pin(spec.apply(&admin, current!(Group))).await,
+                Spec::ServiceAccount(spec) => {
+                    let _guard = self.0.account_lock.lock().await;
+                    let is_new = Accounts::read(&admin).await?.get(&id.tenant, &id.name)?.is_none();
+                    Box::pin(spec.apply(&admin, &id.tenant, is_new)).await
+                }
+                Spec::Grant(_) => {
+                    admin.create_grant(parse_grant_name(&id.name)).await?;
+                    Ok(())
+                }
+            }
+        })
+    }
+
+    /// Deletes an object, if it exists. Keeps the tenant `default`, and an account that is not the tenant's.
+    ///
+    /// # Errors
+    /// The cluster refuses, for example because of deletion protection.
+    pub fn delete<'a>(&'a self, id: &'a ObjectId) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            let admin = self.admin(id.kind, &id.tenant)?;
+            let result = match id.kind {
+                Kind::Tenant if id.tenant == TenantName::default() => Ok(()),
+                Kind::Tenant => admin.delete_tenant(&id.name).await.map(drop),
+                Kind::Schema => {
+                    let request =
+                        v1::DeleteSchemaVersionsRequest { subject: id.name.clone(), ..Default::default() };
+                    admin.delete_schema_versions(request).await.map(drop)
+                }
+                Kind::Stream => admin.delete_stream(&id.name).await,
+                Kind::Group => {
+                    let (stream, group) = id.stream_and_group();
+                    admin.delete_group(stream, group).await
+                }
+                Kind::ServiceAccount => {
+                    let _guard = self.0.account_lock.lock().await;
+                    if Accounts::read(&admin).await?.get(&id.tenant, &id.name).is_err() {
+                        return Ok(());
+                    }
+                    admin.delete_service_account(&principal(&id.name)).await.map(drop)
+                }
+                Kind::Grant => admin.delete_grant(parse_grant_name(&id.name)).await.map(drop),
+            };
+            found(result)?;
+            Ok(())
+        })
+    }
+
+    /// Returns the objects that certainly do not exist. An object that cannot be read is not among them.
+    pub async fn missing(&self, ids: Vec<ObjectId>) -> Vec<ObjectId> {
+        let observer = Observer::for_objects(ids.iter());
+        let lookups = concurrently(ids.iter().map(|id| self.read(&observer, id)));
+        let objects = lookups.await;
+        ids.into_iter().zip(objects).filter(|(_, object)| *object == Ok(None)).map(|(id, _)| id).collect()
+    }
+
+    /// Returns the tenants that the client can see, except the system tenant.
+    ///
+    /// # Errors
+    /// The call fails.
+    pub async fn tenants(&self) -> Result<Vec<TenantName>, Error> {
+        let tenants = self.0.client.admin().list_tenants().await?.into_iter();
+        let names = tenants.filter_map(|tenant| TenantName::new(tenant.name).ok());
+        Ok(names.filter(|name| *name != TenantName::system()).collect())
+    }
+
+    /// Returns a tenant's objects of one kind, ordered by name.
+    ///
+    /// # Errors
+    /// A call fails.
+    pub async fn export(&self, tenant: &TenantName, kind: Kind) -> Result<Vec<Resource>, Error> {
+        let (admin, mut observer) = (self.admin(kind, tenant)?, Observer::default());
+        let mut names = Box::pin(observer.names(&admin, tenant, kind)).await?;
+        names.sort();
+        let ids: Vec<ObjectId> = names.iter().map(|name| ObjectId::new(kind, tenant, name)).collect();
+        let lookups = concurrently(ids.iter().map(|id| self.read(&observer, id)));
+        lookups.await.into_iter().filter_map(Result::transpose).collect()
+    }
+
+    fn read<'a>(
+        &'a self,
+        observer: &'a Observer,
+        id: &'a ObjectId,
+    ) -> BoxFuture<'a, Result<Option<Resource>, Error>> {
+        Box::pin(async move {
+            let admin = self.admin(id.kind, &id.tenant)?;
+            Ok(observer.read(&admin, id).await?.map(|object| Resource { id: id.clone(), spec: object.spec }))
+        })
+    }
+}

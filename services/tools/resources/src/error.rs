@@ -1,0 +1,108 @@
+//! The error of validating, planning or applying a resource.
+
+use meridian_sdk::{Reason, SdkError};
+
+/// The reason why a resource cannot be reconciled. Messages do not repeat the name of the resource.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The spec is invalid in every cluster.
+    #[error("{0}")]
+    Invalid(String),
+    /// The existing object cannot be changed to match the spec.
+    #[error("{0}")]
+    Immutable(String),
+    /// The object exists, and belongs to someone else.
+    #[error("{0}")]
+    Conflict(String),
+    /// The schema violates the compatibility mode of its subject.
+    #[error("{0}")]
+    Incompatible(String),
+    /// The resource's namespace may not use the tenant.
+    #[error("{0}")]
+    TenantNotAllowed(String),
+    #[error(transparent)]
+    Client(#[from] SdkError),
+}
+
+impl Error {
+    pub(crate) fn invalid_field(field: &str, fault: impl std::fmt::Display) -> Self {
+        Self::Invalid(format!("spec.{field}: {fault}"))
+    }
+
+    /// Returns the `reason` for a Kubernetes condition.
+    pub fn reason(&self) -> &'static str {
+        let refusal = match self {
+            Self::Invalid(_) | Self::Client(SdkError::Name(_)) => return "InvalidSpec",
+            Self::Immutable(_) => return "ImmutableField",
+            Self::Conflict(_) => return "Conflict",
+            Self::Incompatible(_) => return "IncompatibleSchema",
+            Self::TenantNotAllowed(_) => return "TenantNotAllowed",
+            Self::Client(SdkError::Refused(refusal)) => refusal,
+            Self::Client(_) => return "ClusterUnavailable",
+        };
+        match refusal.reason {
+            // The registry also reports a reference to a schema that is not registered yet as an invalid argument.
+            Reason::InvalidArgument if refusal.metadata.contains_key("registry_code") => "Rejected",
+            Reason::InvalidArgument | Reason::BadName | Reason::BadPartitionCount => "InvalidSpec",
+            Reason::TenantNotFound | Reason::StreamNotFound => "DependencyNotFound",
+            Reason::QuotaExceeded | Reason::QuotaUsedUp => "QuotaExceeded",
+            Reason::Unauthenticated | Reason::PermissionDenied => "PermissionDenied",
+            Reason::GroupExists => "Conflict",
+            Reason::GroupInUse => "InUse",
+            _ => "Rejected",
+        }
+    }
+
+    /// Whether a retry is pointless until someone changes the spec or the object.
+    pub fn is_permanent(&self) -> bool {
+        !matches!(self, Self::Client(_)) || matches!(self.reason(), "InvalidSpec" | "Conflict")
+    }
+}
+
+/// Converts an error about a missing object, or a missing parent, to `None`.
+pub(crate) fn found<T>(result: Result<T, SdkError>) -> Result<Option<T>, SdkError> {
+    /// The registry's codes for an unknown subject, version and schema, and for a soft-deleted subject.
+    const REGISTRY_NOT_FOUND: std::ops::RangeInclusive<u32> = 40401..=40404;
+    match result {
+        Err(error) if error.registry_code().is_some_and(|code| REGISTRY_NOT_FOUND.contains(&code)) => {
+            Ok(None)
+        }
+        Err(SdkError::Refused(error))
+            if matches!(
+                error.reason,
+                Reason::TenantNotFound | Reason::StreamNotFound | Reason::GroupNotFound
+            ) =>
+        {
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}
+
+/// Returns an empty list if the node's release does not have the call.
+pub(crate) fn empty_if_unsupported<T>(result: Result<Vec<T>, SdkError>) -> Result<Vec<T>, SdkError> {
+    match result {
+        Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => Ok(Vec::new()),
+        result => result,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_sdk::ApiError;
+
+    use super::*;
+
+    #[test]
+    fn only_errors_that_need_a_person_are_permanent() {
+        let classify = |reason| {
+            let error = Error::Client(ApiError::new(reason, "").into());
+            (error.reason(), error.is_permanent())
+        };
+        assert_eq!(classify(Reason::BadPartitionCount), ("InvalidSpec", true));
+        assert_eq!(classify(Reason::StreamNotFound), ("DependencyNotFound", false));
+        assert_eq!(classify(Reason::VersionConflict), ("Rejected", false));
+        assert!(Error::Immutable(String::new()).is_permanent());
+        assert!(!Error::Client(SdkError::NoEndpoints).is_permanent());
+    }
+}

@@ -1,0 +1,121 @@
+//! The spec of a grant. It cannot name a resource outside its tenant.
+
+use meridian_access::{Grant, PrincipalKind, PrincipalName, Resource};
+use meridian_sdk::v1;
+use meridian_types::TenantName;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::account::{SERVICE_PREFIX, principal};
+use crate::error::Error;
+use crate::object::DeletionPolicy;
+
+/// A role for a principal, on streams of the resource's tenant.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(!deny_unknown_fields)]
+pub struct GrantSpec {
+    /// Tenant of the streams. Required only if several tenants list the namespace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// Name of the service account that gets the role. Set either this or `principal`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service_account: Option<String>,
+    /// Principal that gets the role, such as `user:ada@example.com`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub principal: Option<String>,
+    /// The role to grant.
+    pub role: Role,
+    /// A stream's name, a prefix such as `orders.*`, or `*` for the whole tenant.
+    pub stream: String,
+    /// Limits a `consumer` or `viewer` role to this consumer group of the stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub group: Option<String>,
+    /// Whether deleting this resource revokes the role. Defaults to `Delete`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deletion_policy: Option<DeletionPolicy>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    #[default]
+    Viewer,
+    Publisher,
+    Consumer,
+    Developer,
+    Operator,
+    Auditor,
+    Owner,
+}
+
+const ROLES: [(Role, meridian_access::Role); 7] = [
+    (Role::Viewer, meridian_access::Role::Viewer),
+    (Role::Publisher, meridian_access::Role::Publisher),
+    (Role::Consumer, meridian_access::Role::Consumer),
+    (Role::Developer, meridian_access::Role::Developer),
+    (Role::Operator, meridian_access::Role::Operator),
+    (Role::Auditor, meridian_access::Role::Auditor),
+    (Role::Owner, meridian_access::Role::Owner),
+];
+
+/// Returns the name of a grant in its `ObjectId`.
+pub(crate) fn grant_name(grant: &v1::Grant) -> String {
+    format!("{} {} {}", grant.principal, grant.role, grant.resource)
+}
+
+/// The inverse of [`grant_name`].
+pub(crate) fn parse_grant_name(name: &str) -> v1::Grant {
+    let mut words = name.split(' ').map(str::to_owned);
+    let mut next = || words.next().unwrap_or_default();
+    v1::Grant { principal: next(), role: next(), resource: next() }
+}
+
+impl GrantSpec {
+    /// Validates the spec, and returns the name of its grant.
+    pub(crate) fn name(&self, tenant: &TenantName) -> Result<String, Error> {
+        let (field, name) = match (&self.service_account, &self.principal) {
+            (Some(account), None) => ("serviceAccount", principal(account)),
+            (None, Some(name)) => ("principal", name.clone()),
+            _ => {
+                return Err(Error::Invalid(
+                    "set exactly one of spec.serviceAccount and spec.principal".to_owned(),
+                ));
+            }
+        };
+        let principal = PrincipalName::new(name).map_err(|error| Error::invalid_field(field, error))?;
+        if principal.kind() == PrincipalKind::Node {
+            return Err(Error::invalid_field(field, "expected a user or a service account, not a node"));
+        }
+        if self.stream.contains('/') {
+            let fault = format!("a grant applies only to tenant {tenant}; write the stream without a tenant");
+            return Err(Error::invalid_field("stream", fault));
+        }
+        let group = self.group.as_ref().map(|group| format!("@{group}")).unwrap_or_default();
+        let resource = format!("{tenant}/{}{group}", self.stream).parse::<Resource>();
+        let resource = resource.map_err(|error| Error::invalid_field("stream", error))?;
+        let role =
+            ROLES.iter().find(|row| row.0 == self.role).map_or(meridian_access::Role::Viewer, |row| row.1);
+        let grant = Grant { principal, resource, role };
+        grant.check().map_err(|error| Error::invalid_field("role", error))?;
+        Ok(grant.to_string())
+    }
+
+    /// Returns the canonical spec of a grant, or `None` if the grant is not within the tenant.
+    pub(crate) fn from_name(tenant: &TenantName, name: &str) -> Option<Self> {
+        let grant = parse_grant_name(name);
+        let target = grant.resource.strip_prefix(tenant.as_str())?.strip_prefix('/')?;
+        let (stream, group) =
+            target.split_once('@').map_or((target, None), |(stream, group)| (stream, Some(group)));
+        let role: meridian_access::Role = grant.role.parse().ok()?;
+        let service_account = grant.principal.strip_prefix(SERVICE_PREFIX).map(str::to_owned);
+        Some(Self {
+            principal: service_account.is_none().then(|| grant.principal.clone()),
+            service_account,
+            role: ROLES.iter().find(|row| row.1 == role)?.0,
+            stream: stream.to_owned(),
+            group: group.map(str::to_owned),
+            ..Self::default()
+        })
+    }
+}

@@ -1,0 +1,201 @@
+//! The spec of a consumer group or work queue.
+
+use std::ops::RangeInclusive;
+
+use meridian_sdk::{Admin, GroupScope, StartFrom, v1};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::error::Error;
+use crate::object::DeletionPolicy;
+use crate::units::{Period, check_name, is_default, millis, non_default};
+
+const DEFAULT_LEASE_MS: u64 = 30_000;
+const DEFAULT_MAX_TRIES: u32 = 5;
+const DEFAULT_RETRY_AFTER_MS: u64 = 1000;
+const MAX_LEASE_MS: u64 = 12 * 3_600_000;
+const MAX_DELAY_MS: u64 = 15 * 60_000;
+
+/// A consumer group or a work queue.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(!deny_unknown_fields)]
+pub struct GroupSpec {
+    /// Name of the group. Defaults to `metadata.name`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Tenant of the stream. Required only if several tenants list the namespace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// Name of the stream that the group consumes.
+    pub stream: String,
+    /// With `region` (the default), each region consumes the stream independently. With `global`, all regions share the
+    /// work. A global group cannot become regional.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scope: Option<Scope>,
+    /// Position at which a new group starts. Defaults to `earliest`. It never moves an existing group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub start: Option<StartPosition>,
+    /// Whether the cluster refuses to delete the group and its stream.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub deletion_protection: bool,
+    /// Makes the group a work queue. `{}` selects the default settings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub queue: Option<QueueSpec>,
+    /// Whether deleting this resource deletes the group and its committed positions. Defaults to `Retain`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deletion_policy: Option<DeletionPolicy>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Scope {
+    Region,
+    Global,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum StartPosition {
+    Earliest,
+    Latest,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(!deny_unknown_fields)]
+pub struct QueueSpec {
+    /// Time after which an event that a worker has not settled is retried, from `1s` to `12h`. Defaults to `30s`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lease: Option<Period>,
+    /// Number of delivery attempts before an event becomes a dead letter. Defaults to 5.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 1000))]
+    pub max_tries: Option<u32>,
+    /// Delay before the first retry, which doubles with each retry. Defaults to `1s`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retry_after: Option<Period>,
+    /// Delay before an event's first delivery, up to `15m`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub delay: Option<Period>,
+    /// Stream for dead letters, which is created if it does not exist. Defaults to `STREAM.GROUP.dead`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dead_letters: Option<String>,
+    /// Whether events with the same key are delivered one at a time, in order.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub ordered_by_key: bool,
+}
+
+/// Parses a duration of a queue. Returns 0, which selects the default, if it is omitted.
+fn millis_within(field: &str, period: &Option<Period>, range: RangeInclusive<u64>) -> Result<u64, Error> {
+    match millis(field, period)? {
+        Some(value) if !range.contains(&value) => {
+            let (min, max) = (Period::from_millis(*range.start()), Period::from_millis(*range.end()));
+            Err(Error::invalid_field(field, format!("expected {} to {}", min.0, max.0)))
+        }
+        value => Ok(value.unwrap_or_default()),
+    }
+}
+
+impl QueueSpec {
+    fn from_wire(stream: &str, group: &str, settings: v1::QueueSettings) -> Self {
+        let period =
+            |value: u64, default: u64| (value != 0 && value != default).then(|| Period::from_millis(value));
+        let default_dead_letters = format!("{stream}.{}.dead", group.replace('.', "_"));
+        Self {
+            lease: period(settings.lease_ms, DEFAULT_LEASE_MS),
+            max_tries: non_default(settings.max_tries).filter(|tries| *tries != DEFAULT_MAX_TRIES),
+            retry_after: period(settings.retry_after_ms, DEFAULT_RETRY_AFTER_MS),
+            delay: period(settings.delay_ms, 0),
+            dead_letters: non_default(settings.dead_letters).filter(|name| *name != default_dead_letters),
+            ordered_by_key: settings.ordered_by_key,
+        }
+    }
+
+    fn settings(&self) -> Result<v1::QueueSettings, Error> {
+        if self.max_tries.is_some_and(|tries| !(1..=1000).contains(&tries)) {
+            return Err(Error::invalid_field("queue.maxTries", "expected 1 to 1000"));
+        }
+        if let Some(stream) = &self.dead_letters {
+            check_name("queue.deadLetters", stream)?;
+        }
+        Ok(v1::QueueSettings {
+            lease_ms: millis_within("queue.lease", &self.lease, 1000..=MAX_LEASE_MS)?,
+            max_tries: self.max_tries.unwrap_or_default(),
+            dead_letters: self.dead_letters.clone().unwrap_or_default(),
+            ordered_by_key: self.ordered_by_key,
+            retry_after_ms: millis_within("queue.retryAfter", &self.retry_after, 1..=MAX_DELAY_MS)?,
+            delay_ms: millis_within("queue.delay", &self.delay, 0..=MAX_DELAY_MS)?,
+        })
+    }
+}
+
+impl GroupSpec {
+    pub(crate) fn canonical(self, name: &str) -> Result<Self, Error> {
+        check_name("name", name)?;
+        check_name("stream", &self.stream)?;
+        let settings = self.queue.as_ref().map(QueueSpec::settings).transpose()?;
+        if settings.as_ref().is_some_and(|settings| settings.dead_letters == self.stream) {
+            return Err(Error::invalid_field("queue.deadLetters", "must not be the queue's own stream"));
+        }
+        Ok(Self {
+            name: Some(name.to_owned()),
+            tenant: None,
+            scope: self.scope.filter(|scope| *scope == Scope::Global),
+            queue: settings.map(|settings| QueueSpec::from_wire(&self.stream, name, settings)),
+            deletion_policy: None,
+            ..self
+        })
+    }
+
+    pub(crate) fn from_wire(group: v1::Group) -> Self {
+        let scope = (group.scope() == v1::GroupScope::Global).then_some(Scope::Global);
+        let stream = group.stream.unwrap_or_default().stream;
+        Self {
+            queue: group.queue.map(|settings| QueueSpec::from_wire(&stream, &group.group, settings)),
+            name: Some(group.group),
+            stream,
+            scope,
+            deletion_protection: group.deletion_protection,
+            ..Self::default()
+        }
+    }
+
+    /// Fails if the existing group cannot be changed to this spec.
+    pub(crate) fn check_update(&self, current: &Self) -> Result<(), Error> {
+        let remedy = match (&current.queue, &self.queue) {
+            (Some(_), None) => "a work queue cannot become a consumer group; add `queue: {}` to the spec",
+            (None, Some(_)) => "a consumer group cannot become a work queue; remove spec.queue",
+            _ if current.scope.is_some() && self.scope.is_none() => {
+                "a global group cannot become regional; set spec.scope to global"
+            }
+            _ => return Ok(()),
+        };
+        Err(Error::Immutable(format!("{remedy}, or choose another name")))
+    }
+
+    pub(crate) async fn apply(&self, admin: &Admin, current: Option<&Self>) -> Result<(), Error> {
+        let (stream, name) = (self.stream.as_str(), self.name.as_deref().unwrap_or_default());
+        let start = if self.start == Some(StartPosition::Latest) { StartFrom::End } else { StartFrom::Start };
+        let mut must_become_global =
+            self.scope.is_some() && current.is_none_or(|group| group.scope.is_none());
+        match &self.queue {
+            Some(queue) if current.is_none_or(|group| group.queue != self.queue) => {
+                admin.put_queue(stream, name, queue.settings()?, start).await?;
+            }
+            None if current.is_none() => {
+                let scope = if must_become_global { GroupScope::Global } else { GroupScope::Region };
+                admin.create_group(stream, name, start, Some(scope)).await?;
+                must_become_global = false;
+            }
+            _ => {}
+        }
+        if must_become_global {
+            admin.set_group_scope(stream, name, GroupScope::Global).await?;
+        }
+        if self.deletion_protection != current.is_some_and(|group| group.deletion_protection) {
+            admin.set_group_deletion_protection(stream, name, self.deletion_protection).await?;
+        }
+        Ok(())
+    }
+}

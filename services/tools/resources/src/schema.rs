@@ -1,0 +1,260 @@
+//! The spec of a subject in the schema registry.
+
+use meridian_sdk::v1::{self, SchemaCompatibility, SchemaCompatibilityPolicy};
+use meridian_sdk::{Admin, SdkError};
+use meridian_types::TenantName;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::error::{Error, found};
+use crate::object::DeletionPolicy;
+use crate::units::is_default;
+
+/// The registry's error code for a schema that does not parse, or that references a missing version.
+const INVALID_SCHEMA_CODE: u32 = 42201;
+
+/// A subject of the schema registry, with its current schema.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(!deny_unknown_fields)]
+pub struct SchemaSpec {
+    /// Name of the subject, such as `orders-value`. Defaults to `metadata.name`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub subject: Option<String>,
+    /// Tenant of the subject. Required only if several tenants list the namespace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// Language of the schema.
+    pub format: SchemaFormat,
+    /// Rule that each new version must satisfy. Defaults to the tenant's setting, which defaults to `BACKWARD`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compatibility: Option<Compatibility>,
+    /// How versions of a JSON Schema are compared. Defaults to the tenant's setting.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compatibility_policy: Option<CompatibilityPolicy>,
+    /// Whether schemas are normalised before they are registered. Defaults to the tenant's setting.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub normalize: Option<bool>,
+    /// Schemas that `text` refers to.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub references: Vec<SchemaReference>,
+    /// Source of the schema. It is registered as a new version, unless the subject already has it.
+    pub text: String,
+    /// Whether deleting this resource soft-deletes all versions of the subject. Defaults to `Retain`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deletion_policy: Option<DeletionPolicy>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum SchemaFormat {
+    #[default]
+    Avro,
+    Protobuf,
+    Json,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum Compatibility {
+    None,
+    Backward,
+    BackwardTransitive,
+    Forward,
+    ForwardTransitive,
+    Full,
+    FullTransitive,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+pub enum CompatibilityPolicy {
+    Strict,
+    Lenient,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+#[schemars(!deny_unknown_fields)]
+pub struct SchemaReference {
+    /// Name in `text`: an Avro type name, a Protobuf import path or a `$ref` URL.
+    pub name: String,
+    /// Subject of the referenced schema.
+    pub subject: String,
+    /// Version of the referenced schema.
+    #[schemars(range(min = 1, max = 2_147_483_647))]
+    pub version: u32,
+}
+
+const FORMATS: [(SchemaFormat, v1::SchemaFormat); 3] = [
+    (SchemaFormat::Avro, v1::SchemaFormat::Avro),
+    (SchemaFormat::Protobuf, v1::SchemaFormat::Protobuf),
+    (SchemaFormat::Json, v1::SchemaFormat::Json),
+];
+const COMPATIBILITIES: [(Compatibility, SchemaCompatibility); 7] = [
+    (Compatibility::None, SchemaCompatibility::None),
+    (Compatibility::Backward, SchemaCompatibility::Backward),
+    (Compatibility::BackwardTransitive, SchemaCompatibility::BackwardTransitive),
+    (Compatibility::Forward, SchemaCompatibility::Forward),
+    (Compatibility::ForwardTransitive, SchemaCompatibility::ForwardTransitive),
+    (Compatibility::Full, SchemaCompatibility::Full),
+    (Compatibility::FullTransitive, SchemaCompatibility::FullTransitive),
+];
+const POLICIES: [(CompatibilityPolicy, SchemaCompatibilityPolicy); 2] = [
+    (CompatibilityPolicy::Strict, SchemaCompatibilityPolicy::Strict),
+    (CompatibilityPolicy::Lenient, SchemaCompatibilityPolicy::Lenient),
+];
+
+/// Returns the number of an enum value in the API, or 0 (unspecified) for `None`.
+fn to_number<T: Copy + PartialEq, W: Copy + Into<i32>>(table: &[(T, W)], value: Option<T>) -> i32 {
+    table.iter().find(|row| Some(row.0) == value).map_or(0, |row| row.1.into())
+}
+
+fn from_number<T: Copy, W: Copy + Into<i32>>(table: &[(T, W)], number: i32) -> Option<T> {
+    table.iter().find(|row| Into::<i32>::into(row.1) == number).map(|row| row.0)
+}
+
+impl SchemaSpec {
+    pub(crate) fn canonical(self, subject: &str) -> Result<Self, Error> {
+        if subject.is_empty() || subject.ends_with(':') || subject.contains(char::is_control) {
+            return Err(Error::invalid_field("subject", format!("invalid subject {subject:?}")));
+        }
+        if self.text.trim().is_empty() {
+            return Err(Error::invalid_field("text", "expected the source of the schema"));
+        }
+        if self.references.iter().any(|reference| reference.version == 0) {
+            return Err(Error::invalid_field("references", "versions start at 1"));
+        }
+        Ok(Self { subject: Some(subject.to_owned()), tenant: None, deletion_policy: None, ..self })
+    }
+
+    /// Reads a subject's latest version and its settings.
+    pub(crate) async fn read(admin: &Admin, subject: &str) -> Result<Option<Self>, SdkError> {
+        let request = v1::GetSchemaVersionRequest { subject: subject.to_owned(), ..Default::default() };
+        let Some(latest) = found(admin.get_schema_version(request).await)? else { return Ok(None) };
+        let schema = latest.version.and_then(|version| version.schema).unwrap_or_default();
+        let request = v1::GetSchemaSettingsRequest { subject: subject.to_owned(), ..Default::default() };
+        let settings = found(admin.get_schema_settings(request).await)?;
+        let settings = settings.and_then(|settings| settings.own).unwrap_or_default();
+        let references = schema.references.into_iter().map(|reference| SchemaReference {
+            name: reference.name,
+            subject: reference.subject,
+            version: reference.version,
+        });
+        Ok(Some(Self {
+            subject: Some(subject.to_owned()),
+            format: from_number(&FORMATS, schema.format).unwrap_or_default(),
+            compatibility: from_number(&COMPATIBILITIES, settings.compatibility),
+            compatibility_policy: from_number(&POLICIES, settings.compatibility_policy),
+            normalize: settings.normalize,
+            references: references.collect(),
+            text: schema.text,
+            ..Self::default()
+        }))
+    }
+
+    fn subject(&self) -> String {
+        self.subject.clone().unwrap_or_default()
+    }
+
+    fn definition(&self) -> v1::SchemaDefinition {
+        let references = self.references.iter().map(|reference| v1::SchemaReference {
+            name: reference.name.clone(),
+            subject: reference.subject.clone(),
+            version: reference.version,
+        });
+        v1::SchemaDefinition {
+            format: to_number(&FORMATS, Some(self.format)),
+            text: self.text.clone(),
+            references: references.collect(),
+            metadata_json: String::new(),
+        }
+    }
+
+    fn settings(&self) -> v1::SchemaSettings {
+        v1::SchemaSettings {
+            compatibility: to_number(&COMPATIBILITIES, self.compatibility),
+            compatibility_policy: to_number(&POLICIES, self.compatibility_policy),
+            normalize: self.normalize,
+            ..Default::default()
+        }
+    }
+
+    /// Asks the registry about this spec's schema. If the subject has it, in any spelling and as any version, returns
+    /// `current` with this spec's schema, so that they do not differ. Otherwise fails if a registration would.
+    pub(crate) async fn compare(&self, admin: &Admin, current: Option<Self>) -> Result<Option<Self>, Error> {
+        let Some(current) = current else {
+            self.check(admin, Some(Compatibility::None)).await?;
+            return Ok(None);
+        };
+        if current.definition() == self.definition() {
+            return Ok(Some(current));
+        }
+        let (subject, schema) = (self.subject(), Some(self.definition()));
+        match admin.lookup_schema(v1::LookupSchemaRequest { subject, schema, ..Default::default() }).await {
+            Ok(_) => {
+                let Self { format, references, text, .. } = self.clone();
+                return Ok(Some(Self { format, references, text, ..current }));
+            }
+            Err(error) if error.registry_code().is_none() => return Err(error.into()),
+            Err(_) => {}
+        }
+        // A check can override only the mode, with an explicit one. After other changes, the registration decides.
+        let can_check = self.compatibility_policy == current.compatibility_policy
+            && (self.compatibility.is_some() || current.compatibility.is_none());
+        let mode = if can_check { self.compatibility } else { Some(Compatibility::None) };
+        self.check(admin, mode).await?;
+        Ok(Some(current))
+    }
+
+    async fn check(&self, admin: &Admin, mode: Option<Compatibility>) -> Result<(), Error> {
+        let request = v1::CheckSchemaRequest {
+            subject: self.subject(),
+            schema: Some(self.definition()),
+            compatibility: to_number(&COMPATIBILITIES, mode),
+            ..Default::default()
+        };
+        let mut result = found(admin.check_schema(request.clone()).await);
+        if matches!(result, Ok(None)) {
+            // The tenant does not exist yet, but the syntax can be checked in any tenant.
+            let tenant = TenantName::default().into();
+            result = found(admin.check_schema(v1::CheckSchemaRequest { tenant, ..request }).await);
+        }
+        match result {
+            Ok(Some(response)) if !response.incompatibilities.is_empty() => {
+                let faults: Vec<&str> =
+                    response.incompatibilities.iter().map(|row| row.message.as_str()).collect();
+                Err(Error::Incompatible(format!(
+                    "the schema is incompatible: {}. Correct spec.text, or relax spec.compatibility",
+                    faults.join("; ")
+                )))
+            }
+            Ok(_) => Ok(()),
+            // A referenced version may be registered before this one.
+            Err(error) if error.registry_code() == Some(INVALID_SCHEMA_CODE) => {
+                if self.references.is_empty() { Err(Error::invalid_field("text", error)) } else { Ok(()) }
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    pub(crate) async fn apply(&self, admin: &Admin, current: Option<&Self>) -> Result<(), Error> {
+        // Settings come first, because they decide whether the schema is accepted.
+        if self.settings() != current.map(Self::settings).unwrap_or_default() {
+            let request = v1::UpdateSchemaSettingsRequest {
+                subject: self.subject(),
+                settings: Some(self.settings()),
+                clear_config: true,
+                ..Default::default()
+            };
+            admin.update_schema_settings(request).await?;
+        }
+        if current.is_none_or(|current| current.definition() != self.definition()) {
+            let (subject, schema) = (self.subject(), Some(self.definition()));
+            admin
+                .register_schema(v1::RegisterSchemaRequest { subject, schema, ..Default::default() })
+                .await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,374 @@
+//! The spec of a stream, with its contract.
+
+use std::collections::BTreeMap;
+
+use meridian_sdk::Admin;
+use meridian_sdk::v1::{self, SchemaEnforcement, StreamPriority};
+use meridian_types::limits::{BATCH_BYTES, PARTITIONS};
+use meridian_types::settings::{CleanupPolicy, Labels, MaxMessageBytes, Setting};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::error::Error;
+use crate::object::DeletionPolicy;
+use crate::units::{Period, Size, bytes, check_name, is_default, millis, non_default, region_set, sorted};
+
+/// As in `meridian stream create`.
+const DEFAULT_PARTITIONS: u32 = 4;
+const MIN_RETENTION_MS: u64 = 60_000;
+
+/// A stream, which is the equivalent of a Kafka topic.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(!deny_unknown_fields)]
+pub struct StreamSpec {
+    /// Name of the stream. Defaults to `metadata.name`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Tenant of the stream. Required only if several tenants list the namespace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tenant: Option<String>,
+    /// Number of partitions. Defaults to 4, and can only increase.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(min = 1, max = 1024))]
+    pub partitions: Option<u32>,
+    /// How long events are retained, such as `7d`. Unlimited by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retention: Option<Period>,
+    /// Maximum size of each lane, such as `10GiB`. Unlimited by default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retention_bytes: Option<Size>,
+    /// Retention overrides, by region name.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub region_retention: BTreeMap<String, RegionRetention>,
+    /// Minimum number of regions that store an event before it is acknowledged. By default, the publisher decides.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(range(max = 1024))]
+    pub min_regions: Option<u32>,
+    /// Regions that store the stream. Defaults to all regions of the tenant. A region that is removed from the list
+    /// erases its copy, and cannot be added again.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub regions: Vec<String>,
+    /// The stream's share of a saturated link between regions. Defaults to `normal`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub priority: Option<Priority>,
+    /// Makes a new stream follow the regions and priority of this stream, as a dead-letter stream does.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dead_letters_of: Option<String>,
+    /// Maximum size of an event, up to `8MiB`. Defaults to `1MiB`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub max_message_bytes: Option<Size>,
+    /// Kafka's cleanup policy: `delete` (the default), `compact` or `compact,delete`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cleanup_policy: Option<String>,
+    /// Whether the cluster refuses to delete the stream.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub deletion_protection: bool,
+    /// Labels of the stream in the cluster.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub labels: BTreeMap<String, String>,
+    /// The stream's owner, description and schema enforcement.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub contract: Option<Contract>,
+    /// Whether deleting this resource deletes the stream and its events. Defaults to `Retain`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deletion_policy: Option<DeletionPolicy>,
+}
+
+/// The retention in one region. An omitted limit is inherited from the stream.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(!deny_unknown_fields)]
+pub struct RegionRetention {
+    /// A duration such as `7d`, or `unlimited`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retention: Option<Period>,
+    /// A size such as `10GiB`, or `unlimited`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retention_bytes: Option<Size>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Priority {
+    Low,
+    Normal,
+    High,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(!deny_unknown_fields)]
+pub struct Contract {
+    /// Team or person to contact about the stream.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub owner: String,
+    /// Description of the stream's events.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub description: String,
+    /// Check of each key: `id` (it carries the ID of a schema of the subject) or `payload` (it is also valid).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_enforcement: Option<Enforcement>,
+    /// Check of each value: `id` (it carries the ID of a schema of the subject) or `payload` (it is also valid).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub value_enforcement: Option<Enforcement>,
+    /// Subject of the keys. Defaults to `STREAM-key`. `*` accepts every subject.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub key_subject: String,
+    /// Subject of the values. Defaults to `STREAM-value`. `*` accepts every subject.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub value_subject: String,
+    /// Whether violations are only counted, instead of rejected.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub report_only: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum Enforcement {
+    Id,
+    Payload,
+}
+
+/// The state of an existing stream that its spec does not show.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct StreamRevision {
+    pub version: u64,
+    /// Only a stream with its own shards can change its regions and priority.
+    pub has_own_shards: bool,
+}
+
+impl Contract {
+    pub(crate) fn from_wire(contract: v1::StreamContract) -> Self {
+        let enforcement = |enforcement| match enforcement {
+            SchemaEnforcement::Unspecified => None,
+            SchemaEnforcement::Id => Some(Enforcement::Id),
+            SchemaEnforcement::Payload => Some(Enforcement::Payload),
+        };
+        Self {
+            key_enforcement: enforcement(contract.key_enforcement()),
+            value_enforcement: enforcement(contract.value_enforcement()),
+            owner: contract.owner,
+            description: contract.description,
+            key_subject: contract.key_subject,
+            value_subject: contract.value_subject,
+            report_only: contract.report_only,
+        }
+    }
+
+    fn into_wire(self) -> v1::StreamContract {
+        let enforcement = |enforcement| match enforcement {
+            None => SchemaEnforcement::Unspecified,
+            Some(Enforcement::Id) => SchemaEnforcement::Id,
+            Some(Enforcement::Payload) => SchemaEnforcement::Payload,
+        };
+        v1::StreamContract {
+            owner: self.owner,
+            description: self.description,
+            key_enforcement: enforcement(self.key_enforcement).into(),
+            value_enforcement: enforcement(self.value_enforcement).into(),
+            key_subject: self.key_subject,
+            value_subject: self.value_subject,
+            report_only: self.report_only,
+        }
+    }
+}
+
+/// Parses and validates a pair of retention limits. `prefix` is their path in the spec.
+fn retention_limits(
+    prefix: &str,
+    time: &Option<Period>,
+    size: &Option<Size>,
+) -> Result<v1::RegionRetention, Error> {
+    let (time_field, size_field) = (format!("{prefix}retention"), format!("{prefix}retentionBytes"));
+    match (millis(&time_field, time)?, bytes(&size_field, size)?) {
+        (Some(0..MIN_RETENTION_MS), _) => Err(Error::invalid_field(&time_field, "expected at least 1m")),
+        (_, Some(0)) => {
+            Err(Error::invalid_field(&size_field, "0 would retain nothing; omit it for no limit"))
+        }
+        (retention_ms, retention_bytes) => Ok(v1::RegionRetention { retention_ms, retention_bytes }),
+    }
+}
+
+/// Removes the label that stores a setting, and returns the setting. An invalid value remains a label.
+fn take_setting<S: Setting>(labels: &mut Labels, is_valid: impl Fn(&S) -> bool) -> Option<S> {
+    let setting = S::get(labels).filter(is_valid)?;
+    labels.remove(S::LABEL);
+    Some(setting)
+}
+
+fn is_valid_size(size: &MaxMessageBytes) -> bool {
+    (1..=BATCH_BYTES as u64).contains(&size.0)
+}
+
+impl StreamSpec {
+    pub(crate) fn canonical(self, name: &str) -> Result<Self, Error> {
+        check_name("name", name)?;
+        if let Some(source) = &self.dead_letters_of {
+            check_name("deadLettersOf", source)?;
+        }
+        Ok(Self::from_wire(name, self.settings()?, self.contract.unwrap_or_default()))
+    }
+
+    pub(crate) fn from_wire(name: &str, settings: v1::StreamSettings, contract: Contract) -> Self {
+        let priority = match settings.priority() {
+            StreamPriority::Low => Some(Priority::Low),
+            StreamPriority::High => Some(Priority::High),
+            StreamPriority::Normal | StreamPriority::Unspecified => None,
+        };
+        let region_retention = settings.region_retention.into_iter().map(|(region, limits)| {
+            let retention = limits.retention_ms.map(Period::from_millis);
+            (
+                region,
+                RegionRetention { retention, retention_bytes: limits.retention_bytes.map(Size::from_bytes) },
+            )
+        });
+        let dead_letters_of = non_default(settings.dead_letters_of);
+        let has_own_placement = dead_letters_of.is_none();
+        let mut labels = settings.labels;
+        Self {
+            name: Some(name.to_owned()),
+            tenant: None,
+            partitions: Some(settings.partitions),
+            retention: settings.retention_ms.filter(|ms| *ms != u64::MAX).map(Period::from_millis),
+            retention_bytes: settings.retention_bytes.filter(|size| *size != u64::MAX).map(Size::from_bytes),
+            region_retention: region_retention.collect(),
+            min_regions: non_default(settings.min_regions),
+            regions: sorted(settings.regions.filter(|_| has_own_placement).unwrap_or_default().names),
+            priority: priority.filter(|_| has_own_placement),
+            dead_letters_of,
+            max_message_bytes: take_setting(&mut labels, is_valid_size).map(|size| Size::from_bytes(size.0)),
+            cleanup_policy: take_setting(&mut labels, |_: &CleanupPolicy| true)
+                .map(|policy| policy.to_string()),
+            deletion_protection: settings.deletion_protection.unwrap_or_default(),
+            labels,
+            contract: non_default(contract),
+            deletion_policy: None,
+        }
+    }
+
+    /// Validates the spec, and returns the settings of a new stream.
+    fn settings(&self) -> Result<v1::StreamSettings, Error> {
+        let partitions = self.partitions.unwrap_or(DEFAULT_PARTITIONS);
+        if !(1..=PARTITIONS).contains(&partitions) {
+            return Err(Error::invalid_field(
+                "partitions",
+                format!("expected 1 to {PARTITIONS}, not {partitions}"),
+            ));
+        }
+        if self.dead_letters_of.is_some() && (!self.regions.is_empty() || self.priority.is_some()) {
+            return Err(Error::invalid_field("deadLettersOf", "cannot be combined with regions or priority"));
+        }
+        let mut region_retention = BTreeMap::new();
+        for (region, limits) in self.region_retention.iter().filter(|(_, limits)| !is_default(*limits)) {
+            let prefix = format!("regionRetention.{region}.");
+            region_retention.insert(
+                region.clone(),
+                retention_limits(&prefix, &limits.retention, &limits.retention_bytes)?,
+            );
+        }
+        let limits = retention_limits("", &self.retention, &self.retention_bytes)?;
+        let priority = match self.priority {
+            Some(Priority::Low) => StreamPriority::Low,
+            Some(Priority::High) => StreamPriority::High,
+            Some(Priority::Normal) | None => StreamPriority::Unspecified,
+        };
+        Ok(v1::StreamSettings {
+            partitions,
+            retention_ms: limits.retention_ms,
+            retention_bytes: limits.retention_bytes,
+            labels: self.labels_with_topic_settings()?,
+            region_retention,
+            min_regions: self.min_regions.unwrap_or_default(),
+            deletion_protection: self.deletion_protection.then_some(true),
+            regions: non_default(v1::StreamRegions { names: region_set(&self.regions)? }),
+            priority: priority.into(),
+            dead_letters_of: self.dead_letters_of.clone().unwrap_or_default(),
+            ..v1::StreamSettings::default()
+        })
+    }
+
+    fn labels_with_topic_settings(&self) -> Result<Labels, Error> {
+        let mut labels = self.labels.clone();
+        if let Some(size) = bytes("maxMessageBytes", &self.max_message_bytes)?.map(MaxMessageBytes) {
+            if !is_valid_size(&size) {
+                return Err(Error::invalid_field("maxMessageBytes", "expected 1 byte to 8MiB"));
+            }
+            size.set(&mut labels);
+        }
+        if let Some(policy) = &self.cleanup_policy {
+            let invalid =
+                |fault: &str| Error::invalid_field("cleanupPolicy", format!("{fault}, not {policy:?}"));
+            policy.parse::<CleanupPolicy>().map_err(invalid)?.set(&mut labels);
+        }
+        MaxMessageBytes::validate(&labels).map_err(|fault| Error::invalid_field("labels", fault))?;
+        Ok(labels)
+    }
+
+    /// Fails if the existing stream cannot be changed to this spec.
+    pub(crate) fn check_update(&self, current: &Self, revision: StreamRevision) -> Result<(), Error> {
+        let (old, new) = (current.partitions.unwrap_or_default(), self.partitions.unwrap_or_default());
+        if new < old {
+            return Err(Error::Immutable(format!(
+                "cannot reduce the partitions from {old} to {new}; set spec.partitions to {old} or more"
+            )));
+        }
+        let can_move = revision.has_own_shards && current.dead_letters_of.is_none();
+        if !can_move && (&self.regions, self.priority) != (&current.regions, current.priority) {
+            return Err(Error::Immutable(
+                "cannot change the regions or priority of a stream that was created without them; remove \
+                 spec.regions and spec.priority, or create a new stream"
+                    .to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Whether some region would retain less than it does with the `current` spec.
+    pub(crate) fn shortens_retention(&self, current: &Self) -> bool {
+        let (Ok(new), Ok(old)) = (self.settings(), current.settings()) else { return true };
+        let limits = |settings: &v1::StreamSettings, region: Option<&String>| {
+            let own = region.and_then(|region| settings.region_retention.get(region));
+            let time = own.and_then(|own| own.retention_ms).or(settings.retention_ms);
+            let size = own.and_then(|own| own.retention_bytes).or(settings.retention_bytes);
+            (time.unwrap_or(u64::MAX), size.unwrap_or(u64::MAX))
+        };
+        let mut regions =
+            new.region_retention.keys().chain(old.region_retention.keys()).map(Some).chain([None]);
+        regions.any(|region| {
+            let (new, old) = (limits(&new, region), limits(&old, region));
+            new.0 < old.0 || new.1 < old.1
+        })
+    }
+
+    pub(crate) async fn apply(
+        &self,
+        admin: &Admin,
+        current: Option<&Self>,
+        revision: StreamRevision,
+    ) -> Result<(), Error> {
+        let name = self.name.as_deref().unwrap_or_default();
+        let mut settings = self.settings()?;
+        match current {
+            None => {
+                admin.create(name, settings).await?;
+            }
+            Some(current) if *self != (Self { contract: self.contract.clone(), ..current.clone() }) => {
+                // An update preserves these three settings if they are unset, so their defaults must be explicit.
+                settings.deletion_protection = Some(self.deletion_protection);
+                settings.regions = (self.regions != current.regions)
+                    .then(|| v1::StreamRegions { names: self.regions.clone() });
+                if self.priority.is_none() && current.priority.is_some() {
+                    settings.set_priority(StreamPriority::Normal);
+                }
+                settings.dead_letters_of.clear();
+                admin.update_stream(name, settings, revision.version).await?;
+            }
+            Some(_) => {}
+        }
+        if self.contract.as_ref() != current.and_then(|current| current.contract.as_ref()) {
+            admin.put_stream_contract(name, self.contract.clone().unwrap_or_default().into_wire()).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,197 @@
+//! Durations and sizes as people write them, and helpers for the canonical form of other values.
+//!
+//! Deserialisation accepts any text, because one invalid Kubernetes resource must not fail the operator's whole listing.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use meridian_types::{RegionName, StreamName};
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::{Deserialize, Deserializer, Serialize, de};
+
+use crate::error::Error;
+
+/// The text of `u64::MAX`, with which a region's retention lifts the stream's limit.
+const UNLIMITED: &str = "unlimited";
+const TIME_UNITS: [(&str, u64); 5] =
+    [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
+const SIZE_UNITS: [(&str, u64); 8] = [
+    ("TiB", 1 << 40),
+    ("TB", 1_000_000_000_000),
+    ("GiB", 1 << 30),
+    ("GB", 1_000_000_000),
+    ("MiB", 1 << 20),
+    ("MB", 1_000_000),
+    ("KiB", 1 << 10),
+    ("B", 1),
+];
+
+/// A duration, such as `30s`, `1h30m` or `7d`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(transparent)]
+pub struct Period(pub String);
+
+/// A number of bytes, such as `65536`, `10GiB` or `10Gi`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(transparent)]
+pub struct Size(pub String);
+
+/// Formats a value in the largest unit that divides it. The last unit must be 1.
+fn format_exact(value: u64, units: &[(&str, u64)]) -> String {
+    match units.iter().find(|(_, factor)| value.is_multiple_of(*factor) && (value > 0 || *factor == 1)) {
+        Some((unit, factor)) if value != u64::MAX => format!("{}{unit}", value / factor),
+        _ => UNLIMITED.to_owned(),
+    }
+}
+
+impl Period {
+    pub(crate) fn from_millis(millis: u64) -> Self {
+        Self(format_exact(millis, &TIME_UNITS))
+    }
+
+    fn parse(&self) -> Option<u64> {
+        let (mut rest, mut total) = (self.0.trim(), 0_u64);
+        if rest == UNLIMITED {
+            return Some(u64::MAX);
+        }
+        loop {
+            let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit())?);
+            let (unit, tail) = tail.split_at(tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len()));
+            let mut units = TIME_UNITS.into_iter().chain([("w", 604_800_000), ("min", 60_000)]);
+            let (_, factor) = units.find(|(name, _)| *name == unit.trim())?;
+            total = total.checked_add(number.parse::<u64>().ok()?.checked_mul(factor)?)?;
+            if tail.is_empty() {
+                return Some(total);
+            }
+            rest = tail;
+        }
+    }
+}
+
+impl Size {
+    pub(crate) fn from_bytes(bytes: u64) -> Self {
+        Self(format_exact(bytes, &SIZE_UNITS))
+    }
+}
+
+/// Parses an optional duration in the named field of a spec.
+pub(crate) fn millis(field: &str, period: &Option<Period>) -> Result<Option<u64>, Error> {
+    let Some(period) = period else { return Ok(None) };
+    period.parse().map(Some).ok_or_else(|| {
+        let fault = format!("invalid duration {:?}: expected a value such as 30s, 1h30m or 7d", period.0);
+        Error::invalid_field(field, fault)
+    })
+}
+
+/// Parses an optional size in the named field of a spec.
+pub(crate) fn bytes(field: &str, size: &Option<Size>) -> Result<Option<u64>, Error> {
+    let parsed = match size.as_ref().map(|size| size.0.trim()) {
+        None => return Ok(None),
+        Some(UNLIMITED) => Ok(u64::MAX),
+        Some(text) if text.ends_with('i') => meridian_types::parse_bytes(&format!("{text}B")),
+        Some(text) => meridian_types::parse_bytes(text),
+    };
+    parsed.map(Some).map_err(|fault| Error::invalid_field(field, fault))
+}
+
+impl<'de> Deserialize<'de> for Size {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct SizeVisitor;
+
+        impl de::Visitor<'_> for SizeVisitor {
+            type Value = Size;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a size such as 65536 or 10GiB")
+            }
+
+            fn visit_str<E: de::Error>(self, text: &str) -> Result<Size, E> {
+                Ok(Size(text.to_owned()))
+            }
+
+            fn visit_u64<E: de::Error>(self, number: u64) -> Result<Size, E> {
+                Ok(Size(number.to_string()))
+            }
+
+            fn visit_i64<E: de::Error>(self, number: i64) -> Result<Size, E> {
+                Ok(Size(number.to_string()))
+            }
+        }
+
+        deserializer.deserialize_any(SizeVisitor)
+    }
+}
+
+impl JsonSchema for Size {
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn schema_name() -> Cow<'static, str> {
+        "Size".into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({ "x-kubernetes-int-or-string": true })
+    }
+}
+
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Returns `None` for the type's default value.
+pub(crate) fn non_default<T: Default + PartialEq>(value: T) -> Option<T> {
+    (!is_default(&value)).then_some(value)
+}
+
+/// Validates the name of a stream or group in the named field of a spec.
+pub(crate) fn check_name(field: &str, name: &str) -> Result<(), Error> {
+    StreamName::new(name).map(drop).map_err(|error| Error::invalid_field(field, error))
+}
+
+/// Validates and sorts the `regions` of a spec.
+pub(crate) fn region_set(regions: &[String]) -> Result<Vec<String>, Error> {
+    for region in regions {
+        RegionName::new(region.as_str()).map_err(|error| Error::invalid_field("regions", error))?;
+    }
+    Ok(sorted(regions.to_vec()))
+}
+
+pub(crate) fn sorted(mut names: Vec<String>) -> Vec<String> {
+    names.sort();
+    names.dedup();
+    names
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_have_one_canonical_spelling() {
+        let canonical = |text: &str| Period(text.to_owned()).parse().map(|ms| Period::from_millis(ms).0);
+        for (text, expected) in
+            [("168h", "7d"), ("1h30m0s", "90m"), ("5 min", "5m"), ("0s", "0ms"), ("unlimited", "unlimited")]
+        {
+            assert_eq!(canonical(text).as_deref(), Some(expected), "{text}");
+        }
+        for text in ["", "7", "d", "1.5h", "-1s", "1h30", "7 days", "99999999999999999d"] {
+            assert_eq!(canonical(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn sizes_accept_numbers_and_kubernetes_suffixes() {
+        let canonical = |json: &str| {
+            bytes("size", &serde_json::from_str(json).unwrap())
+                .map(|bytes| Size::from_bytes(bytes.unwrap()).0)
+        };
+        for (json, expected) in
+            [("1048576", "1MiB"), (r#""10Gi""#, "10GiB"), (r#""10MB""#, "10MB"), ("0", "0B")]
+        {
+            assert_eq!(canonical(json).as_deref(), Ok(expected));
+        }
+        assert!(canonical("-1").unwrap_err().to_string().starts_with("spec.size: invalid size"));
+    }
+}

@@ -20,6 +20,7 @@ mod node_kills;
 mod node_lifecycle;
 mod partitions_and_clocks;
 mod peer_tls;
+mod planned_stop;
 mod prometheus;
 mod queues;
 mod raft_stopped;

@@ -69,12 +69,10 @@ impl Region {
             });
         }
         self.announce(phase, &BTreeSet::new());
-        if !remaining.is_empty() {
-            tracing::warn!(
-                shards = remaining.len(),
-                "timed out handing over shard leadership; the remaining shards fail over when this node exits"
-            );
-        }
+        let placement = self.placement();
+        let still_led =
+            placement.shards().filter(|(_, row)| was_last_elected(row, self.0.identity.node)).count();
+        tracing::info!(still_led, elapsed_ms = started_at.elapsed().as_millis(), "shard handover finished");
     }
 
     /// Transfers the leadership of the catalog and of the placement group, if this node has it.
@@ -133,7 +131,11 @@ fn has_majority(nodes: &[NodeId], is_included: impl Fn(NodeId) -> bool) -> bool 
 /// Whether `node` is the shard's last elected leader, and a majority of the replicas could lead instead. The placement
 /// driver transfers leadership under the same condition.
 fn needs_successor(row: &ShardRow, node: NodeId, can_lead: impl Fn(NodeId) -> bool) -> bool {
-    row.last_elected.is_some_and(|elected| elected.node == node) && has_majority(&row.members, can_lead)
+    was_last_elected(row, node) && has_majority(&row.members, can_lead)
+}
+
+fn was_last_elected(row: &ShardRow, node: NodeId) -> bool {
+    row.last_elected.is_some_and(|elected| elected.node == node)
 }
 
 /// Transfers a Raft group's leadership to the nearest voter, if this node leads and a majority keeps running.

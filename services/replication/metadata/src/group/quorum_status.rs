@@ -116,8 +116,7 @@ impl<M: StateMachine> GroupHandle<M> {
         matches!(probe.await, Ok(Some(status)) if status.accepts_leadership)
     }
 
-    /// Makes this node, if it leads, stop accepting proposals and ask `target` to start an election. The transfer
-    /// cannot be cancelled: if it fails, the group is unavailable until its next election.
+    /// Asks `target` to start an election. If this node leads, it accepts no more proposals, even if that fails.
     pub async fn transfer_leadership(&self, target: NodeId) {
         if let Some(raft) = self.0.running_raft() {
             let _ = raft.trigger().transfer_leader(target.0.into()).await;

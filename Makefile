@@ -63,8 +63,9 @@ package: release ## Builds a .deb, a tarball and the debug symbols in dist/.
 	@infra/console.sh
 	@infra/package/package.sh "$(CARGO_TARGET_DIR)/release/meridian" dist
 
-image: package ## Builds the packages and an OCI image, without a container engine.
-	@infra/package/image.sh dist
+image: package ## Builds the packages and the OCI images of the node and the operator, without a container engine.
+	cargo build --locked --release -p meridian-operator
+	@infra/package/image.sh dist "$(CARGO_TARGET_DIR)/release/meridian-operator"
 
 provider: ## Builds the Terraform provider in dist/terraform, for a filesystem_mirror. TARGETS="linux_arm64 darwin_arm64" adds platforms.
 	@terraform/provider/package.sh dist/terraform

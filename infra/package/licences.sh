@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
 # Prints the licences of the libraries that are compiled into the binary: the list of libraries, each distinct licence text, and then the
-# licences of the invoice font and of the web console.
+# licences of the invoice font and of the web console. `licences.sh meridian-operator` prints those of the operator.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+package=${1:-meridian-cli}
 sources=("${CARGO_HOME:-$HOME/.cargo}"/registry/src/*)
-crates=$(cargo tree --locked --offline -p meridian-cli -e normal,no-proc-macro --prefix none --no-dedupe -f '{p}|{l}' |
+crates=$(cargo tree --locked --offline -p "$package" -e normal,no-proc-macro --prefix none --no-dedupe -f '{p}|{l}' |
     sed -n 's/ (.*)|/|/; s/^\([^ ]*\) v\([^ |]*\)|/\1|\2|/p' | grep -v '^meridian-' | sort -u)
 
 declare -A text users
-echo 'Third-party libraries in the meridian binary, and their licences:'
+echo "Third-party libraries in the ${package%-cli} binary, and their licences:"
 echo
 while IFS='|' read -r crate version licence; do
     printf '%s %s: %s\n' "$crate" "$version" "$licence"
@@ -27,6 +28,7 @@ while IFS=$'\t' read -r names sum; do
     cat "${text[$sum]}"
 done < <(for sum in "${!text[@]}"; do printf '%s\t%s\n' "${users[$sum]}" "$sum"; done | sort)
 
+[[ $package == meridian-cli ]] || exit 0
 printf '\n%s\n' "$(printf '=%.0s' {1..100})"
 cat services/billing/invoice/font/LICENSE
 

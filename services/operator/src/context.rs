@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use k8s_openapi::api::core::v1::ObjectReference;
 use kube::Resource;
 use kube::runtime::events::{Event, EventType, Recorder, Reporter};
 
@@ -31,22 +32,21 @@ impl Context {
 
     /// Logs `note` and records it as a normal event of `object`. `reason` is in UpperCamelCase.
     pub async fn event<K: Resource<DynamicType = ()>>(&self, object: &K, reason: &str, note: &str) {
-        self.publish(object, EventType::Normal, reason, note).await;
+        self.publish(&object.object_ref(&()), EventType::Normal, reason, note).await;
     }
 
     /// Logs `note` and records it as a warning event of `object`. `reason` is in UpperCamelCase.
     pub async fn warning<K: Resource<DynamicType = ()>>(&self, object: &K, reason: &str, note: &str) {
-        self.publish(object, EventType::Warning, reason, note).await;
+        self.publish(&object.object_ref(&()), EventType::Warning, reason, note).await;
     }
 
-    async fn publish<K: Resource<DynamicType = ()>>(
+    pub(crate) async fn publish(
         &self,
-        object: &K,
+        reference: &ObjectReference,
         type_: EventType,
         reason: &str,
         note: &str,
     ) {
-        let reference = object.object_ref(&());
         let kind = reference.kind.as_deref();
         let namespace = reference.namespace.as_deref();
         let name = reference.name.as_deref();
@@ -61,7 +61,7 @@ impl Context {
             Event { type_, reason: reason.to_owned(), note: Some(note.to_owned()), action, secondary: None };
         // Events are best effort. A terminating namespace rejects them, for example.
         let result =
-            tokio::time::timeout(EVENT_TIMEOUT, Box::pin(self.recorder.publish(&event, &reference))).await;
+            tokio::time::timeout(EVENT_TIMEOUT, Box::pin(self.recorder.publish(&event, reference))).await;
         if let Ok(Err(error)) = result {
             tracing::debug!(kind, namespace, name, %error, "cannot record an event");
         }

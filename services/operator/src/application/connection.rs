@@ -1,0 +1,112 @@
+//! Cached connections to the regions that tenants refer to.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::core::v1::Secret;
+use kube::Api;
+use meridian_resources::Cluster;
+use meridian_sdk::{Admin, ClientOptions};
+use tokio::sync::Mutex;
+
+use super::failure::Failure;
+use super::item::RegionKey;
+use crate::region::client_for;
+use crate::region::crd::MeridianRegion;
+
+/// A connection is replaced after this time, to pick up a new CA, key or listener.
+const CONNECTION_TTL: Duration = Duration::from_secs(30);
+/// For this time after a failed attempt, jobs fail at once, so that they do not delay those of other regions.
+const FAILURE_TTL: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+const KAFKA_PORT: u16 = 9092;
+
+pub struct Connection {
+    pub cluster: Cluster,
+    pub admin: Admin,
+    /// Name of the region in the Meridian cluster.
+    pub region_name: String,
+    pub settings: ClientSettings,
+}
+
+/// What an application needs to connect to a region, apart from its key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientSettings {
+    pub endpoint: String,
+    /// The CA certificates, as PEM.
+    pub ca: String,
+    /// `None` if the region has no Kafka listener.
+    pub kafka_bootstrap_servers: Option<String>,
+}
+
+/// The result of the last attempt to connect, and the time until which it is used.
+type Slot = Mutex<Option<(Result<Arc<Connection>, Failure>, Instant)>>;
+
+pub struct Connections {
+    client: kube::Client,
+    slots: Mutex<HashMap<RegionKey, Arc<Slot>>>,
+}
+
+impl Connections {
+    pub fn new(client: kube::Client) -> Self {
+        Self { client, slots: Mutex::default() }
+    }
+
+    pub async fn get(&self, region: &RegionKey) -> Result<Arc<Connection>, Failure> {
+        let slot = self.slots.lock().await.entry(region.clone()).or_default().clone();
+        let mut slot = slot.lock().await;
+        if let Some((result, valid_until)) = &*slot
+            && Instant::now() < *valid_until
+        {
+            return result.clone();
+        }
+        let result = tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(self.connect(region)))
+            .await
+            .unwrap_or_else(|_| Err(format!("no response within {CONNECT_TIMEOUT:?}; see its conditions")))
+            .map(Arc::new)
+            .map_err(|cause| Failure::unavailable(format!("cannot connect to {region}: {cause}")));
+        let ttl = if result.is_ok() { CONNECTION_TTL } else { FAILURE_TTL };
+        *slot = Some((result.clone(), Instant::now() + ttl));
+        result
+    }
+
+    /// Closes the connections of regions that are no longer used.
+    pub async fn retain(&self, is_used: impl Fn(&RegionKey) -> bool) {
+        self.slots.lock().await.retain(|region, _| is_used(region));
+    }
+
+    async fn connect(&self, key: &RegionKey) -> Result<Connection, String> {
+        let RegionKey { namespace, name } = key;
+        let client = client_for(&self.client, namespace, name).await.map_err(|error| error.to_string())?;
+        let options = ClientOptions {
+            attempt_timeout: REQUEST_TIMEOUT,
+            retry_for: REQUEST_TIMEOUT,
+            ..ClientOptions::default()
+        };
+        let client = client.with_options(options.clone()).map_err(|error| error.to_string())?;
+        let admin = client.admin();
+        admin.who_am_i().await.map_err(|error| error.to_string())?;
+
+        let regions = Api::<MeridianRegion>::namespaced(self.client.clone(), namespace);
+        let region =
+            regions.get(name).await.map_err(|error| Failure::kubernetes("read it", &error).message)?;
+        let secrets = Api::<Secret>::namespaced(self.client.clone(), namespace);
+        let owner = secrets.get(&format!("{name}-owner")).await;
+        let owner = owner.map_err(|error| Failure::kubernetes("read its owner Secret", &error).message)?;
+        let data = owner.data.unwrap_or_default();
+        let field = |field: &str| data.get(field).map(|value| String::from_utf8_lossy(&value.0).into_owned());
+        let settings = ClientSettings {
+            endpoint: field("endpoint").unwrap_or_default(),
+            ca: field("ca.crt").unwrap_or_default(),
+            kafka_bootstrap_servers: region
+                .spec
+                .listeners
+                .kafka
+                .then(|| format!("{name}-nodes.{namespace}.svc:{KAFKA_PORT}")),
+        };
+        let region_name = region.region_name().to_owned();
+        Ok(Connection { cluster: Cluster::new(client, options), admin, region_name, settings })
+    }
+}

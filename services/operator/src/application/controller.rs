@@ -1,0 +1,222 @@
+//! The event loop that connects the watches, the inventory, the queue and the running jobs.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::StreamExt as _;
+use futures::stream::{BoxStream, select_all};
+use k8s_openapi::api::core::v1::Secret;
+use kube::Api;
+use kube::api::{ApiResource, DynamicObject};
+use kube::runtime::WatchStreamExt as _;
+use kube::runtime::watcher::{self, Event};
+use meridian_resources::Kind;
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, sleep_until};
+
+use super::connection::Connections;
+use super::drift::{self, KnownSettings};
+use super::inventory::Inventory;
+use super::item::{Item, Key, RegionKey, api_resource};
+use super::queue::{Next, Queue};
+use super::reconcile::Reconciler;
+use super::secret;
+use crate::context::Context;
+use crate::region::crd::MeridianRegion;
+
+/// A job mostly waits for a Raft commit and an etcd commit, and concurrent jobs share both.
+const MAX_CONCURRENT_JOBS: usize = 64;
+const GAUGE_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Source {
+    Resources(Kind),
+    Regions,
+    Secrets,
+}
+
+struct Controller {
+    inventory: Inventory,
+    queue: Queue,
+    /// The objects of the listings in progress.
+    listings: HashMap<Source, Vec<DynamicObject>>,
+    /// No job starts before every source has been listed once. It might take a tenant or an older resource for absent.
+    unlisted: HashSet<Source>,
+}
+
+/// Reconciles application resources until the future is dropped, which also aborts the running jobs.
+pub async fn run(context: Context, resync_interval: Duration) {
+    let sources: Vec<Source> =
+        Kind::ALL.into_iter().map(Source::Resources).chain([Source::Regions, Source::Secrets]).collect();
+    let mut events =
+        select_all(sources.iter().map(|source| watch(&context.client, *source)).collect::<Vec<_>>());
+    let mut controller = Controller {
+        inventory: Inventory::default(),
+        queue: Queue::default(),
+        listings: HashMap::new(),
+        unlisted: sources.into_iter().collect(),
+    };
+    let reconciler = Arc::new(Reconciler { connections: Connections::new(context.client.clone()), context });
+    let mut jobs: JoinSet<(Key, Next)> = JoinSet::new();
+    let mut drift_check: JoinSet<(Vec<Key>, KnownSettings)> = JoinSet::new();
+    let mut known_settings = KnownSettings::new();
+    let (mut resync_timer, mut gauge_timer) = (interval(resync_interval), interval(GAUGE_INTERVAL));
+    resync_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    gauge_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut are_gauges_stale = true;
+
+    loop {
+        let is_listed = controller.unlisted.is_empty();
+        while is_listed && jobs.len() < MAX_CONCURRENT_JOBS {
+            let job_of = |key: &Key| {
+                let job = controller.inventory.job(key)?;
+                let lock = job.lock();
+                Some((job, lock))
+            };
+            let Some(job) = controller.queue.start(Instant::now(), job_of) else { break };
+            let reconciler = reconciler.clone();
+            jobs.spawn(async move { (job.item.key.clone(), reconciler.run(&job).await) });
+        }
+        let timer = controller.queue.next_timer().filter(|_| jobs.len() < MAX_CONCURRENT_JOBS);
+        tokio::select! {
+            Some((source, event)) = events.next() => {
+                match event {
+                    Ok(event) => controller.handle(source, event),
+                    Err(error) => tracing::warn!("cannot watch {}, retrying: {error}", source.api_resource().plural),
+                }
+                are_gauges_stale = true;
+            }
+            Some(result) = jobs.join_next() => {
+                let (key, next) = result.expect("a job does not panic");
+                controller.queue.finish(key, next, Instant::now());
+            }
+            () = sleep_until(timer.unwrap_or_else(Instant::now).into()), if timer.is_some() => {}
+            _ = resync_timer.tick(), if is_listed && drift_check.is_empty() => {
+                // Resources that are waiting for their job would look like drift.
+                let idle = controller.inventory.jobs().filter(|job| !controller.queue.contains(&job.item.key));
+                let (idle, mut known) = (idle.collect(), std::mem::take(&mut known_settings));
+                let reconciler = reconciler.clone();
+                drift_check.spawn(async move {
+                    let stale = drift::check(&reconciler.connections, idle, &mut known).await;
+                    (stale, known)
+                });
+            }
+            Some(result) = drift_check.join_next() => {
+                let (stale, known) = result.expect("a drift check does not panic");
+                known_settings = known;
+                controller.enqueue(stale);
+            }
+            _ = gauge_timer.tick(), if is_listed && are_gauges_stale => {
+                controller.update_gauges(&reconciler.context);
+                are_gauges_stale = false;
+            }
+        }
+    }
+}
+
+impl Source {
+    fn api_resource(self) -> ApiResource {
+        match self {
+            Self::Resources(kind) => api_resource(kind),
+            Self::Regions => ApiResource::erase::<MeridianRegion>(&()),
+            Self::Secrets => ApiResource::erase::<Secret>(&()),
+        }
+    }
+}
+
+fn watch(
+    client: &kube::Client,
+    source: Source,
+) -> BoxStream<'static, (Source, watcher::Result<Event<DynamicObject>>)> {
+    let api = Api::<DynamicObject>::all_with(client.clone(), &source.api_resource());
+    let config = watcher::Config::default();
+    let config = if source == Source::Secrets { config.labels(secret::LABEL) } else { config };
+    // These are most of an object's size.
+    let shrink = |object: &mut DynamicObject| {
+        object.metadata.managed_fields = None;
+        object.metadata.annotations = None;
+    };
+    watcher::watcher(api, config).default_backoff().modify(shrink).map(move |event| (source, event)).boxed()
+}
+
+impl Controller {
+    fn handle(&mut self, source: Source, event: Event<DynamicObject>) {
+        let changed = match (source, event) {
+            (_, Event::Init) => {
+                self.listings.remove(&source);
+                return;
+            }
+            (_, Event::InitApply(object)) => {
+                self.listings.entry(source).or_default().push(object);
+                return;
+            }
+            (_, Event::InitDone) => return self.finish_listing(source),
+            (Source::Resources(kind), Event::Apply(object)) => {
+                self.inventory.insert(Item::parse(kind, object))
+            }
+            (Source::Resources(kind), Event::Delete(object)) => {
+                self.inventory.remove(&Key::new(kind, &object.metadata))
+            }
+            (Source::Regions, Event::Apply(object)) => {
+                self.inventory.update_regions(|regions| regions.extend([region_entry(&object)]))
+            }
+            (Source::Regions, Event::Delete(object)) => self.inventory.update_regions(|regions| {
+                regions.remove(&region_entry(&object).0);
+            }),
+            (Source::Secrets, Event::Apply(object) | Event::Delete(object)) => {
+                secret::owner_of(&object.metadata).into_iter().collect()
+            }
+        };
+        self.enqueue(changed);
+    }
+
+    fn finish_listing(&mut self, source: Source) {
+        let objects = self.listings.remove(&source).unwrap_or_default();
+        let changed = match source {
+            Source::Resources(kind) => self
+                .inventory
+                .replace(kind, objects.into_iter().map(|object| Item::parse(kind, object)).collect()),
+            Source::Regions => {
+                self.inventory.update_regions(|regions| *regions = objects.iter().map(region_entry).collect())
+            }
+            Source::Secrets => self.inventory.keys(Kind::ServiceAccount).collect(),
+        };
+        self.enqueue(changed);
+        if self.unlisted.remove(&source) && self.unlisted.is_empty() {
+            // A new leader skips finished work. Service accounts always run, to start their rotation timers.
+            let pending = self
+                .inventory
+                .jobs()
+                .filter(|job| !job.is_done() || job.item.key.kind == Kind::ServiceAccount);
+            let pending = pending.map(|job| job.item.key.clone()).collect();
+            self.enqueue(pending);
+        }
+    }
+
+    fn enqueue(&mut self, keys: Vec<Key>) {
+        if self.unlisted.is_empty() {
+            for key in keys {
+                self.queue.push(key);
+            }
+        }
+    }
+
+    fn update_gauges(&self, context: &Context) {
+        let mut counts: BTreeMap<Kind, [usize; 2]> =
+            Kind::ALL.into_iter().map(|kind| (kind, [0, 0])).collect();
+        for item in self.inventory.items() {
+            counts.entry(item.key.kind).or_default()[usize::from(item.is_ready())] += 1;
+        }
+        for (kind, [not_ready, ready]) in counts {
+            context.metrics.set_resources(kind.as_str(), ready, not_ready);
+        }
+    }
+}
+
+/// Returns a region's key and its cluster's UUID.
+fn region_entry(region: &DynamicObject) -> (RegionKey, Option<String>) {
+    let (namespace, name) = (region.metadata.namespace.clone(), region.metadata.name.clone());
+    let key = RegionKey { namespace: namespace.unwrap_or_default(), name: name.unwrap_or_default() };
+    (key, region.data["status"]["clusterUuid"].as_str().map(str::to_owned))
+}

@@ -1,0 +1,55 @@
+//! The reasons why an application resource is not ready.
+
+/// The reason of every failure to reach the Meridian cluster.
+const CLUSTER_UNAVAILABLE: &str = "ClusterUnavailable";
+
+/// The reason and message of a false `Ready` condition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure {
+    pub reason: &'static str,
+    pub message: String,
+    /// Whether the same attempt would fail again until someone changes the resource or the cluster.
+    pub is_permanent: bool,
+}
+
+impl Failure {
+    pub fn permanent(reason: &'static str, message: String) -> Self {
+        Self { reason, message, is_permanent: true }
+    }
+
+    pub fn transient(reason: &'static str, message: String) -> Self {
+        Self { reason, message, is_permanent: false }
+    }
+
+    pub fn unavailable(message: String) -> Self {
+        Self::transient(CLUSTER_UNAVAILABLE, message)
+    }
+
+    pub fn is_unavailable(&self) -> bool {
+        self.reason == CLUSTER_UNAVAILABLE
+    }
+
+    /// Describes a failed Kubernetes request. `action` completes "cannot …".
+    pub fn kubernetes(action: &str, error: &kube::Error) -> Self {
+        let cause = match error {
+            kube::Error::Api(status) => status.message.clone(),
+            error => error.to_string(),
+        };
+        Self::transient("KubernetesError", format!("cannot {action}: {cause}"))
+    }
+}
+
+impl From<meridian_resources::Error> for Failure {
+    fn from(error: meridian_resources::Error) -> Self {
+        Self { reason: error.reason(), message: error.to_string(), is_permanent: error.is_permanent() }
+    }
+}
+
+impl From<meridian_sdk::SdkError> for Failure {
+    fn from(error: meridian_sdk::SdkError) -> Self {
+        match error {
+            meridian_sdk::SdkError::Refused(_) => Self::transient("Rejected", error.to_string()),
+            _ => Self::unavailable(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,161 @@
+//! An application resource as the controller caches it, and its status.
+
+use std::fmt;
+
+use k8s_openapi::api::core::v1::ObjectReference;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ObjectMeta};
+use kube::{Api, Resource as _};
+use meridian_resources::{Kind, ObjectId, Spec};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::failure::Failure;
+use crate::conditions::{self, Condition, READY};
+
+/// The state of the resource, as last seen by the operator.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct Status {
+    /// The generation of the spec that the conditions describe.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub observed_generation: Option<i64>,
+    /// `Ready` is true if the Meridian cluster matches the spec. Otherwise, its message gives the cause.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = 8))]
+    pub conditions: Vec<Condition>,
+    /// The object in the Meridian cluster that this resource has created or adopted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub object: Option<ObjectId>,
+    /// UUID of the Meridian cluster that has the object.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_uuid: Option<String>,
+    /// ID of the API key in the Secret of a service account.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_id: Option<String>,
+}
+
+/// Identifies a Kubernetes resource. Keys are ordered by namespace first.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Key {
+    /// Empty for a tenant, which is cluster-scoped.
+    pub namespace: String,
+    pub kind: Kind,
+    pub name: String,
+}
+
+impl Key {
+    pub fn new(kind: Kind, metadata: &ObjectMeta) -> Self {
+        let (namespace, name) = (metadata.namespace.clone(), metadata.name.clone());
+        Self { namespace: namespace.unwrap_or_default(), kind, name: name.unwrap_or_default() }
+    }
+
+    pub fn api(&self, client: &kube::Client) -> Api<DynamicObject> {
+        match self.namespace.as_str() {
+            "" => Api::all_with(client.clone(), &api_resource(self.kind)),
+            namespace => Api::namespaced_with(client.clone(), namespace, &api_resource(self.kind)),
+        }
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let separator = if self.namespace.is_empty() { "" } else { "/" };
+        write!(f, "{} {}{separator}{}", self.kind.as_str(), self.namespace, self.name)
+    }
+}
+
+pub fn api_resource(kind: Kind) -> ApiResource {
+    let plural = format!("{}s", kind.as_str().to_ascii_lowercase());
+    ApiResource::from_gvk_with_plural(
+        &GroupVersionKind::gvk("meridian.dev", "v1alpha1", kind.as_str()),
+        &plural,
+    )
+}
+
+/// Identifies a MeridianRegion.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RegionKey {
+    pub namespace: String,
+    pub name: String,
+}
+
+impl fmt::Display for RegionKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "MeridianRegion {}/{}", self.namespace, self.name)
+    }
+}
+
+/// An object in a Meridian cluster, and the region through which it is managed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Target {
+    pub region: RegionKey,
+    pub cluster_uuid: String,
+    pub id: ObjectId,
+}
+
+#[derive(Debug)]
+pub struct Item {
+    pub key: Key,
+    /// The resource without its spec and status.
+    pub object: DynamicObject,
+    /// Resources are watched without a type, so that one that cannot be parsed does not stop the watch.
+    pub spec: Result<Spec, Failure>,
+    pub status: Status,
+}
+
+impl Item {
+    pub fn parse(kind: Kind, mut object: DynamicObject) -> Self {
+        let mut data = object.data.take();
+        let mut take = |field: &str| data.get_mut(field).map(Value::take).unwrap_or_default();
+        let spec = parse_spec(kind, take("spec"))
+            .map_err(|error| Failure::permanent("InvalidSpec", format!("invalid spec: {error}")));
+        let status = serde_json::from_value(take("status")).unwrap_or_default();
+        Self { key: Key::new(kind, &object.metadata), object, spec, status }
+    }
+
+    pub fn metadata(&self) -> &ObjectMeta {
+        &self.object.metadata
+    }
+
+    pub fn reference(&self) -> ObjectReference {
+        self.object.object_ref(&api_resource(self.key.kind))
+    }
+
+    pub fn created_at(&self) -> Timestamp {
+        self.metadata().creation_timestamp.as_ref().map(|time| time.0).unwrap_or_default()
+    }
+
+    pub fn deleted_at(&self) -> Option<Timestamp> {
+        self.metadata().deletion_timestamp.as_ref().map(|time| time.0)
+    }
+
+    /// Returns the `Ready` condition if it describes the current spec.
+    pub fn condition(&self) -> Option<&Condition> {
+        conditions::find(&self.status.conditions, READY)
+            .filter(|condition| condition.observed_generation == self.metadata().generation)
+    }
+
+    pub fn is_ready(&self) -> bool {
+        self.condition().is_some_and(|condition| condition.status == "True")
+    }
+
+    /// Whether this resource has created or adopted `target`.
+    pub fn manages(&self, target: &Target) -> bool {
+        self.status.object.as_ref() == Some(&target.id)
+            && self.status.cluster_uuid.as_ref() == Some(&target.cluster_uuid)
+    }
+}
+
+fn parse_spec(kind: Kind, spec: Value) -> serde_json::Result<Spec> {
+    use serde_json::from_value;
+    match kind {
+        Kind::Tenant => from_value(spec).map(Spec::Tenant),
+        Kind::Schema => from_value(spec).map(Spec::Schema),
+        Kind::Stream => from_value(spec).map(Spec::Stream),
+        Kind::Group => from_value(spec).map(Spec::Group),
+        Kind::ServiceAccount => from_value(spec).map(Spec::ServiceAccount),
+        Kind::Grant => from_value(spec).map(Spec::Grant),
+    }
+}

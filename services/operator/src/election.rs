@@ -1,0 +1,145 @@
+//! Runs the controllers only while this process holds the Lease. The rules are in `lease.rs`.
+
+use std::time::{Duration, Instant};
+
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::jiff::Timestamp;
+use kube::Api;
+use kube::api::{ObjectMeta, PostParams};
+use tokio::sync::watch;
+use tokio::time::{sleep, sleep_until, timeout};
+
+use crate::health::Health;
+use crate::lease::{Elector, leader_until};
+
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+/// Short enough for a second attempt before the renewal deadline.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+
+pub struct Election {
+    api: Api<Lease>,
+    name: String,
+    elector: Elector,
+}
+
+impl Election {
+    pub fn new(api: Api<Lease>, name: &str, identity: &str) -> Self {
+        Self { api, name: name.to_owned(), elector: Elector::new(identity) }
+    }
+
+    /// Calls `lead` whenever this process becomes leader, and drops its future when the lease can no longer be relied on. Returns
+    /// only if that future does.
+    pub async fn run<F: Future<Output = ()>>(&mut self, health: &Health, lead: impl Fn() -> F) {
+        let (sender, mut deadline) = watch::channel(None);
+        let terms = async {
+            loop {
+                // The sender outlives this loop.
+                let _ = deadline.wait_for(|until| is_valid(*until)).await;
+                tracing::info!("acquired the lease; starting the controllers");
+                health.metrics().set_leader(true);
+                tokio::select! {
+                    biased;
+                    () = expiry(&mut deadline) => {}
+                    () = lead() => return,
+                }
+                health.metrics().set_leader(false);
+                tracing::warn!("lost the lease; the controllers are stopped until it is acquired again");
+            }
+        };
+        tokio::select! {
+            () = self.campaign(health, &sender) => {}
+            () = terms => {}
+        }
+    }
+
+    /// Lets another process take over without waiting. Call this only after the future of [`Self::run`] is dropped.
+    pub async fn release(&self) {
+        let attempt = async {
+            // A renewal that was cancelled in flight may still be applied, and then causes one conflict.
+            let mut result = self.try_release().await;
+            if matches!(&result, Err(kube::Error::Api(status)) if status.is_conflict()) {
+                result = self.try_release().await;
+            }
+            result
+        };
+        if !matches!(timeout(REQUEST_TIMEOUT, attempt).await, Ok(Ok(()))) {
+            tracing::warn!(
+                lease = self.name,
+                "cannot release the lease; the next leader waits for it to expire"
+            );
+        }
+    }
+
+    async fn try_release(&self) -> kube::Result<()> {
+        let Some(mut lease) = self.api.get_opt(&self.name).await? else { return Ok(()) };
+        let Some(released) = lease.spec.as_ref().and_then(|record| self.elector.release(record)) else {
+            return Ok(());
+        };
+        lease.spec = Some(released);
+        self.api.replace(&self.name, &PostParams::default(), &lease).await.map(drop)
+    }
+
+    /// Keeps `deadline` at the time until which this process may lead.
+    async fn campaign(&mut self, health: &Health, deadline: &watch::Sender<Option<Instant>>) {
+        let mut last_error = None;
+        loop {
+            let error = match timeout(REQUEST_TIMEOUT, self.try_acquire()).await {
+                Ok(Ok(until)) => {
+                    deadline.send_replace(until);
+                    None
+                }
+                // Another process wrote first. The next read shows whether it is the holder.
+                Ok(Err(kube::Error::Api(status))) if status.code == 409 => None,
+                Ok(Err(kube::Error::Api(status))) => Some(status.message),
+                Ok(Err(error)) => Some(error.to_string()),
+                Err(_) => Some(format!("the API server did not respond within {REQUEST_TIMEOUT:?}")),
+            };
+            match &error {
+                Some(message) if error != last_error => {
+                    tracing::warn!(lease = self.name, "cannot read or write the lease, retrying: {message}");
+                }
+                None if last_error.is_some() => {
+                    tracing::info!(lease = self.name, "the lease is reachable again")
+                }
+                _ => {}
+            }
+            health.record_election_round(error.is_none());
+            last_error = error;
+            sleep(RENEW_INTERVAL).await;
+        }
+    }
+
+    async fn try_acquire(&mut self) -> kube::Result<Option<Instant>> {
+        let current = self.api.get_opt(&self.name).await?;
+        let record = current.as_ref().map(|lease| lease.spec.clone().unwrap_or_default());
+        let now = Instant::now();
+        let Some(next) = self.elector.step(record.as_ref(), now, Timestamp::now()) else { return Ok(None) };
+        let params = PostParams::default();
+        match current {
+            Some(lease) => {
+                self.api.replace(&self.name, &params, &Lease { spec: Some(next), ..lease }).await?
+            }
+            None => {
+                let metadata = ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() };
+                self.api.create(&params, &Lease { metadata, spec: Some(next) }).await?
+            }
+        };
+        Ok(Some(leader_until(now)))
+    }
+}
+
+fn is_valid(until: Option<Instant>) -> bool {
+    until.is_some_and(|until| Instant::now() < until)
+}
+
+/// Completes when the deadline passes or is withdrawn.
+async fn expiry(deadline: &mut watch::Receiver<Option<Instant>>) {
+    loop {
+        let Some(until) = *deadline.borrow_and_update() else { return };
+        tokio::select! {
+            biased;
+            Ok(()) = deadline.changed() => {}
+            () = sleep_until(until.into()) => return,
+        }
+    }
+}

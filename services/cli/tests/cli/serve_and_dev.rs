@@ -1,6 +1,7 @@
 //! Tests the server commands: their error messages and exit codes, and that they leave no process behind.
 
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
@@ -228,6 +229,45 @@ fn added_region_must_not_be_listed_in_the_cluster_section() {
     assert!(output.status.success() && warning.contains("remove it from cluster.regions"), "{warning}");
     let error = run_expecting_rejection(&["region", "add", "eu", "--config", file]);
     assert!(error.contains("lists region eu in [cluster]"), "{error}");
+}
+
+#[test]
+fn format_if_empty_is_repeatable_and_reports_the_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let (config, report, key) = (path("node.toml"), path("report"), path("key"));
+    let text = r#"
+        node = { id = 1, region = "us", data = "data" }
+        auth = { required = true }
+        [cluster]
+        uuid = "6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001"
+        regions = [{ id = 1, name = "us" }]
+        nodes = [{ id = 1, region = "us", peer = "http://127.0.0.1:7501", client = "http://127.0.0.1:7401" }]
+    "#;
+    std::fs::write(&config, text).unwrap();
+    let args = ["format", "--config", &config, "--if-empty", "--report", &report, "--owner-key-file", &key];
+    std::fs::write(&key, "not a key").unwrap();
+    let error = run_expecting_rejection(&args);
+    assert!(error.contains("--owner-key-file") && !dir.path().join("data").exists(), "{error}");
+
+    let format_and_take_report = || {
+        let output = run_meridian(&args);
+        assert!(output.status.success(), "{output:?}");
+        let json: serde_json::Value = serde_json::from_slice(&std::fs::read(&report).unwrap()).unwrap();
+        std::fs::remove_file(&report).unwrap();
+        (json, String::from_utf8(output.stdout).unwrap())
+    };
+    std::fs::write(&key, meridian_access::ApiKey::new(meridian_access::KeyId(1), [1; 32]).reveal()).unwrap();
+    std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
+    let (first_report, stdout) = format_and_take_report();
+    assert_eq!(first_report["cluster"], "6f1f7f64-6a39-4c0b-9d2b-53a8a9f3a001");
+    assert_eq!(first_report["node"], 1);
+    assert!(stdout.contains(first_report["disk"].as_str().unwrap()), "{stdout}");
+    assert!(!dir.path().join("data/owner.key").exists());
+
+    std::fs::remove_file(&key).unwrap();
+    let (second_report, stdout) = format_and_take_report();
+    assert!(second_report == first_report && stdout.contains("already formatted"), "{stdout}");
 }
 
 #[test]

@@ -3,8 +3,8 @@
 //! If the listener is on a non-loopback address and authentication is required, metrics need an API key. The console
 //! has its own login.
 //!
-//! The listener runs from startup until the node has drained, and reports ready once the node serves clients. If it
-//! fails the node stops, because it could no longer be monitored.
+//! The listener runs from startup until the node has drained, and reports ready from when the node serves clients
+//! until it begins to stop. If it fails the node stops, because it could no longer be monitored.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -22,6 +22,7 @@ use meridian_admin::operate::gauges::collect_metrics;
 use meridian_gateway::admission::credentials::admit_operator;
 use meridian_gateway::admission::key_usage::record_key_use;
 use meridian_metadata::CatalogHandle;
+use meridian_region::Region;
 use meridian_transport::connections::accept_with_retry;
 use meridian_transport::metrics::Metrics;
 use meridian_types::Clock;
@@ -53,6 +54,7 @@ pub(super) fn serve(
         wait_reason: services.wait_reason.clone(),
         metrics: node.metrics.clone(),
         catalog: node.catalog.clone(),
+        region: node.region.clone(),
         clock: node.clock.clone(),
         tls: node.tls.clone(),
         data_dir: node.config.data_dir(),
@@ -79,6 +81,7 @@ struct AdminState {
     wait_reason: WaitReason,
     metrics: Arc<Metrics>,
     catalog: CatalogHandle,
+    region: Region,
     clock: Arc<dyn Clock>,
     tls: NodeTls,
     data_dir: PathBuf,
@@ -139,6 +142,9 @@ async fn require_api_key(State(admin): State<AdminState>, request: Request, next
 }
 
 async fn get_readiness(State(admin): State<AdminState>) -> impl IntoResponse {
+    if admin.region.is_stopping() {
+        return (StatusCode::SERVICE_UNAVAILABLE, "not ready: the node is stopping\n".to_owned());
+    }
     let is_ready = admin.serving_slot.read().as_ref().is_some_and(|(services, ..)| services.is_ready());
     if is_ready || (is_witness(&admin.catalog) && admin.catalog.leader().is_some()) {
         return (StatusCode::OK, "ready\n".to_owned());

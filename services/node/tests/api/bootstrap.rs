@@ -3,9 +3,11 @@
 
 use std::time::{Duration, Instant};
 
+use meridian_access::{ApiKey, KeyId};
 use meridian_node::config::{NodeConfig, Span};
-use meridian_node::data_dir::{self, DataDirError};
-use meridian_node::{ServeError, serve};
+use meridian_node::data_dir::{self, DataDirError, FormatOptions};
+use meridian_node::{ServeError, owner_key, serve};
+use meridian_sdk::{Client, ClientOptions};
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
 use meridian_wire::{ApiError, BOOTSTRAP_ID_KEY, Reason, v1};
 use tempfile::TempDir;
@@ -45,6 +47,10 @@ impl TestCluster {
     /// Creates node `id` with a freshly formatted disk. The node listens on the addresses reserved for node number
     /// `slot`, which may differ from `id`.
     fn format_node(&self, id: usize, slot: usize) -> BootstrapNode {
+        self.format_node_with(id, slot, &FormatOptions::default())
+    }
+
+    fn format_node_with(&self, id: usize, slot: usize, options: &FormatOptions) -> BootstrapNode {
         let format_founder_entry = |id: usize| {
             let [client, peer, _] = self.addresses(id);
             format!("{{ id = {id}, region = 'us', peer = 'http://{peer}', client = 'http://{client}' }}")
@@ -64,7 +70,7 @@ impl TestCluster {
         );
         let disk = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let config = NodeConfig::parse(&disk.path().join("node.toml"), &config_toml).unwrap();
-        data_dir::format_data_dir(&config).unwrap();
+        data_dir::format_with_options(&config, options).unwrap();
         BootstrapNode { config, running_task: None, _disk: disk }
     }
 
@@ -124,6 +130,17 @@ impl BootstrapNode {
 
     async fn wait_until_ready(&self) {
         assert!(self.is_ready_within(TEST_TIMEOUT).await, "node {} is not ready", self.config.node.id);
+    }
+
+    /// Returns the admin listener's response for `path`, or an empty string if the node is not listening.
+    async fn http_get(&self, path: &str) -> String {
+        let mut response = String::new();
+        if let Ok(mut admin) = tokio::net::TcpStream::connect(self.config.listen.admin).await {
+            let request = format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n");
+            admin.write_all(request.as_bytes()).await.unwrap();
+            admin.read_to_string(&mut response).await.unwrap();
+        }
+        response
     }
 
     async fn add_to_cluster(&self, node: &BootstrapNode, replaces: u32) {
@@ -262,10 +279,7 @@ async fn waiting_founder_reports_missing_node() {
     })
     .await;
 
-    let mut admin = tokio::net::TcpStream::connect(nodes[0].config.listen.admin).await.unwrap();
-    admin.write_all(b"GET /readyz HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").await.unwrap();
-    let mut response = String::new();
-    admin.read_to_string(&mut response).await.unwrap();
+    let response = nodes[0].http_get("/readyz").await;
     assert!(response.starts_with("HTTP/1.1 503") && response.contains("waiting for node 2"), "{response}");
     assert!(!response.contains("127.0.0.1"), "an unauthenticated caller learns no addresses: {response}");
 
@@ -277,4 +291,93 @@ async fn waiting_founder_reports_missing_node() {
     for node in &mut nodes {
         node.stop().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unattended_founders_wait_until_their_disks_are_listed() {
+    let cluster = TestCluster::new(2);
+    let options = FormatOptions { is_unattended: true, first_owner_key: None };
+    let mut nodes = [1, 2].map(|id| cluster.format_node_with(id, id, &options));
+    let disks = nodes.each_ref().map(|node| data_dir::read_identity(&node.config).unwrap().disk);
+    let list_disks_in_file = |node: &BootstrapNode| {
+        let mut config = node.config.clone();
+        config.cluster.founding_disks = disks.to_vec();
+        std::fs::write(&config.file, config.to_toml().unwrap()).unwrap();
+    };
+    for node in &mut nodes {
+        node.config.cluster.founding_delay = Span::millis(0);
+        node.start();
+    }
+    for node in &nodes {
+        wait_until("the founder waits for its disk to be listed", async || {
+            node.http_get("/readyz").await.contains("waiting for cluster.founding_disks")
+        })
+        .await;
+    }
+    list_disks_in_file(&nodes[0]);
+    wait_until("the unlisted founder holds up the listed one", async || {
+        nodes[0].http_get("/readyz").await.contains("waiting for node 2")
+    })
+    .await;
+    list_disks_in_file(&nodes[1]);
+    for node in &nodes {
+        node.wait_until_ready().await;
+    }
+    for node in &mut nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn founders_share_a_first_owner_key_that_stays_revoked() {
+    let (cluster, first_key) = (TestCluster::new(3), ApiKey::new(KeyId(7), [7; 32]));
+    let options = FormatOptions { is_unattended: false, first_owner_key: Some(first_key.clone()) };
+    let mut nodes = [1, 2, 3].map(|id| cluster.format_node_with(id, id, &options));
+    let pending_key_file = nodes[2].config.data_dir().join("first-owner.key.waiting");
+    let pending_key = std::fs::read(&pending_key_file).unwrap();
+    for node in &mut nodes {
+        node.config.cluster.founding_delay = Span::millis(0);
+        node.config.auth.required = true;
+        node.start();
+    }
+    for node in &nodes {
+        node.wait_until_ready().await;
+        wait_until("the key is registered", async || !owner_key::has_pending_key(&node.config)).await;
+    }
+    let endpoint = nodes[0].config.advertised_addresses().1;
+    let admin_with = |key: &ApiKey| {
+        Client::connect(vec![endpoint.clone()], ClientOptions::default()).unwrap().with_api_key(key).admin()
+    };
+    assert_eq!(admin_with(&first_key).list_api_keys().await.unwrap().len(), 1);
+    let second_key = admin_with(&first_key).create_api_key("user:owner", 0).await.unwrap().secret;
+    let owner = admin_with(&second_key.parse().unwrap());
+    assert!(owner.revoke_api_key(&first_key.id().to_string()).await.unwrap());
+
+    // Node 3 starts as if it had been down ever since the bootstrap, with the key still pending.
+    nodes[2].stop().await;
+    std::fs::write(&pending_key_file, pending_key).unwrap();
+    nodes[2].start();
+    wait_until("the key is discarded", async || !pending_key_file.exists()).await;
+    wait_until("only the second key exists", async || {
+        owner.list_api_keys().await.is_ok_and(|keys| keys.len() == 1)
+    })
+    .await;
+    assert!(admin_with(&first_key).who_am_i().await.is_err());
+    for node in &mut nodes {
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_runs_with_limits_lowered_to_fit_its_memory() {
+    let mut node = TestCluster::new(1).format_node(1, 1);
+    node.config.cluster.founding_delay = Span::millis(0);
+    node.config.limits.memory = Some("1536MiB".parse().unwrap());
+    node.start();
+    node.wait_until_ready().await;
+    let metrics = node.http_get("/metrics").await;
+    let bound = metrics.lines().find_map(|line| line.strip_prefix("meridian_memory_bound_bytes "));
+    let bound_mib = bound.unwrap().parse::<u64>().unwrap() >> 20;
+    assert!((1400..=1536).contains(&bound_mib), "{bound_mib} MiB");
+    node.stop().await;
 }

@@ -144,7 +144,7 @@ pub struct Storage {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct PodOptions {
-    /// Additional labels of the pods.
+    /// Additional labels of the pods. Changing one restarts one node at a time.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// Additional annotations of the pods. Changing one restarts one node at a time.
@@ -168,6 +168,10 @@ pub struct PodOptions {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(extend("x-kubernetes-validations" = [{
+    "rule": "(has(self.external) && self.external.peers ? self.external.domain : '') == (has(oldSelf.external) && oldSelf.external.peers ? oldSelf.external.domain : '')",
+    "message": "external.peers cannot be changed, nor external.domain while peers is true: nodes keep their peer addresses"
+}]))]
 pub struct Listeners {
     /// Enables the Kafka listener.
     #[serde(default)]
@@ -206,12 +210,39 @@ pub enum ServiceType {
     ClusterIp,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase")]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", default)]
 pub struct Certificates {
     /// The cert-manager issuer of the certificates. If unset, the operator runs its own CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer_ref: Option<IssuerRef>,
+    /// Lifetime of a node's certificates. They are renewed when a third of it is left.
+    #[schemars(range(min = 1, max = 365))]
+    pub lifetime_days: u32,
+    /// Raise this number to replace the operator's CA. It has no effect while the Secret in `join` exists.
+    pub ca_generation: u32,
+    /// How long a new CA is trusted before it signs, and how long the old CA is trusted afterwards.
+    #[schemars(range(min = 120, max = 31536000))]
+    pub ca_overlap_seconds: u32,
+    /// Additional host names and IP addresses in the certificates that clients see.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(
+        length(max = 32),
+        inner(length(max = 253), regex(pattern = r"^(\*\.)?[a-z0-9:][a-z0-9.:-]*$"))
+    )]
+    pub extra_hosts: Vec<String>,
+}
+
+impl Default for Certificates {
+    fn default() -> Self {
+        Self {
+            issuer_ref: None,
+            lifetime_days: 90,
+            ca_generation: 0,
+            ca_overlap_seconds: 30 * 24 * 3600,
+            extra_hosts: Vec::new(),
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]

@@ -1,0 +1,134 @@
+//! Decides which CAs a region trusts, which one signs, and when a certificate is renewed. It has no I/O and no clock.
+//!
+//! A new CA is trusted for an overlap period before it signs, and the old CA is trusted for another period after its
+//! last certificate was replaced. The time at which a CA starts to sign is stored with it, so a region in another
+//! Kubernetes cluster needs only one copy of the list to follow a rotation.
+//!
+//! All times are in seconds since the Unix epoch.
+
+use serde::{Deserialize, Serialize};
+
+pub const DAY: i64 = 24 * 3600;
+pub const CA_LIFETIME: i64 = 3650 * DAY;
+/// A CA that nobody rotates gets a successor when it has twice this time left, and stops signing with this time left.
+const CA_RESERVE: i64 = 365 * DAY;
+
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Authority {
+    /// In PEM format.
+    pub certificate: String,
+    /// `None` for the CA of a cert-manager issuer.
+    pub key: Option<String>,
+    pub added_at: i64,
+    pub signs_from: i64,
+    pub expires_at: i64,
+    /// When the region stops trusting this CA. It is set once no node has a certificate from the CA.
+    pub retires_at: Option<i64>,
+}
+
+/// The CAs that a region trusts, oldest first.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Authorities {
+    /// UUID of the cluster.
+    pub cluster: String,
+    /// The last value of `spec.certificates.caGeneration` that was acted on.
+    pub generation: u32,
+    pub list: Vec<Authority>,
+}
+
+/// The certificate that a node has.
+#[derive(Clone)]
+pub struct Leaf {
+    /// Certificate of the CA that signed it.
+    pub issuer: String,
+    /// Whether it has the node's identity and exactly the node's host names.
+    pub has_current_names: bool,
+    pub issued_at: i64,
+    pub expires_at: i64,
+}
+
+impl Authorities {
+    /// Key of the list in the CA Secret and in the join Secret.
+    pub const SECRET_KEY: &'static str = "authorities.json";
+
+    pub fn trust_bundle(&self) -> String {
+        self.list.iter().map(|authority| format!("{}\n", authority.certificate.trim_end())).collect()
+    }
+
+    pub fn find(&self, certificate: &str) -> Option<&Authority> {
+        self.list.iter().find(|authority| authority.certificate == certificate)
+    }
+
+    /// Adds the CAs that another region has added since this list was last extended. A stale copy adds nothing.
+    pub fn follow(&mut self, other: &Self) {
+        let newest = self.list.last().map_or(i64::MIN, |authority| authority.added_at);
+        for authority in &other.list {
+            if authority.added_at >= newest && self.find(&authority.certificate).is_none() {
+                self.list.push(Authority { retires_at: None, ..authority.clone() });
+            }
+        }
+    }
+
+    /// When a CA that is added now may start to sign: at once if no valid CA has to be replaced.
+    pub fn earliest_signing_time(&self, overlap: i64, now: i64) -> i64 {
+        let valid_until = self.list.iter().map(|authority| authority.expires_at).max().unwrap_or(now);
+        now + overlap.min((valid_until - now) / 2).max(0)
+    }
+
+    /// If the operator should create a CA now, returns the time from which that CA signs.
+    pub fn next_rotation(&self, generation: u32, is_automatic: bool, overlap: i64, now: i64) -> Option<i64> {
+        let earliest = self.earliest_signing_time(overlap, now);
+        let Some(newest) = self.list.last() else { return Some(earliest) };
+        if generation > self.generation || (is_automatic && newest.key.is_none()) {
+            return Some(earliest);
+        }
+        (is_automatic && newest.expires_at - now <= 2 * CA_RESERVE)
+            .then(|| earliest.max(newest.expires_at - CA_RESERVE))
+    }
+
+    /// Returns the CA with which the operator signs. It is one that does not sign yet only if there is no other.
+    pub fn signer(&self, now: i64) -> Option<&Authority> {
+        let usable =
+            self.list.iter().filter(|authority| authority.key.is_some() && authority.expires_at > now);
+        let mut newest_first = usable.rev();
+        newest_first.clone().find(|authority| authority.signs_from <= now).or_else(|| newest_first.next())
+    }
+
+    /// Removes each CA that has expired, or that has had a successor and no certificate in `leaves` for `delay`.
+    pub fn retire(&mut self, leaves: &[Leaf], delay: i64, now: i64) {
+        let Some(current) = self.list.iter().rposition(|authority| authority.signs_from <= now) else {
+            return;
+        };
+        let mut superseded: Vec<Authority> = self.list.drain(..current).collect();
+        for authority in &mut superseded {
+            let is_in_use = leaves.iter().any(|leaf| leaf.issuer == authority.certificate);
+            authority.retires_at = (!is_in_use).then(|| authority.retires_at.unwrap_or(now + delay));
+        }
+        superseded.retain(|authority| {
+            authority.expires_at > now && authority.retires_at.is_none_or(|time| time > now)
+        });
+        superseded.append(&mut self.list);
+        self.list = superseded;
+    }
+}
+
+impl Leaf {
+    /// Whether the operator should replace this certificate with one from `signer`.
+    pub fn needs_renewal(&self, signer: &Authority, now: i64) -> bool {
+        let renews_at = self.expires_at - (self.expires_at - self.issued_at) / 3;
+        // A certificate cannot outlive its CA.
+        let can_be_extended = self.expires_at < signer.expires_at;
+        !self.has_current_names
+            || (self.issuer != signer.certificate && signer.signs_from <= now)
+            || (now >= renews_at && can_be_extended)
+    }
+
+    /// Whether this certificate should stay in use although cert-manager has issued one from `issuer`, because other
+    /// nodes and clients may not trust that CA yet.
+    pub fn should_wait_for(&self, issuer: &Authority, now: i64) -> bool {
+        let last_moment = self.expires_at - (self.expires_at - self.issued_at) / 6;
+        self.has_current_names && now < issuer.signs_from.min(last_moment)
+    }
+}

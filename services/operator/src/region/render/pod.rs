@@ -1,0 +1,150 @@
+//! The pod of a node. It meets the `restricted` Pod Security Standard.
+
+use kube::ResourceExt as _;
+use serde_json::{Value, json};
+
+use super::names::{
+    ADMIN_PORT, CLIENT_PORT, DATA_DIR, EXTERNAL_CLIENT_PORT, EXTERNAL_KAFKA_PORT, KAFKA_PORT, PEER_PORT,
+    REGISTRY_PORT, TLS_DIR, node_name, nodes_service_name, owner_secret_name, selector, tls_secret_name,
+};
+use crate::region::crd::{FORMAT_CONTAINER, MeridianRegion};
+
+pub const NODE_CONTAINER: &str = "meridian";
+/// The user and group of the image.
+const USER_ID: u32 = 7401;
+const CONFIG_DIR: &str = "/etc/meridian";
+const OWNER_KEY_DIR: &str = "/etc/meridian-owner";
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+/// Time for a node to hand over its leaderships and answer the requests in progress.
+const TERMINATION_GRACE_SECONDS: u32 = 60;
+/// Time for a node to recover its volume before the liveness probe starts.
+const STARTUP_TIMEOUT_SECONDS: u32 = 3600;
+
+/// Returns the pod's `spec`. Only a founder's init container can read the owner key.
+pub fn spec(region: &MeridianRegion, id: u32, zone: Option<&str>, is_founder: bool) -> Value {
+    let options = &region.spec.pod;
+    let mut node_selector = options.node_selector.clone();
+    node_selector.extend(zone.map(|zone| (ZONE_LABEL.to_owned(), zone.to_owned())));
+    let region_pods = json!({"matchLabels": selector(region, None)});
+    let one_per_machine = json!({"podAntiAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [{
+        "weight": 100,
+        "podAffinityTerm": {"topologyKey": "kubernetes.io/hostname", "labelSelector": region_pods},
+    }]}});
+    let zone_spread = json!({
+        "maxSkew": 1,
+        "topologyKey": ZONE_LABEL,
+        "whenUnsatisfiable": "ScheduleAnyway",
+        "labelSelector": region_pods,
+    });
+    let security_context = json!({
+        "runAsNonRoot": true,
+        "runAsUser": USER_ID,
+        "runAsGroup": USER_ID,
+        "fsGroup": USER_ID,
+        "fsGroupChangePolicy": "OnRootMismatch",
+        "seccompProfile": {"type": "RuntimeDefault"},
+    });
+    let affinity = options.affinity.as_ref().map_or(one_per_machine, |affinity| json!(affinity));
+    json!({
+        "hostname": node_name(region, id),
+        "subdomain": nodes_service_name(region),
+        "automountServiceAccountToken": false,
+        // Service links would define variables that start with MERIDIAN_.
+        "enableServiceLinks": false,
+        "terminationGracePeriodSeconds": TERMINATION_GRACE_SECONDS,
+        "securityContext": security_context,
+        "nodeSelector": node_selector,
+        "affinity": affinity,
+        "topologySpreadConstraints": [zone_spread],
+        "tolerations": options.tolerations,
+        "priorityClassName": options.priority_class_name,
+        "imagePullSecrets": options.image_pull_secrets,
+        "initContainers": [format_container(region, is_founder)],
+        "containers": [node_container(region)],
+        "volumes": volumes(region, id, is_founder),
+    })
+}
+
+fn volumes(region: &MeridianRegion, id: u32, is_founder: bool) -> Vec<Value> {
+    let name = node_name(region, id);
+    let mut volumes = vec![
+        json!({"name": "data", "persistentVolumeClaim": {"claimName": name}}),
+        json!({"name": "config", "configMap": {"name": name}}),
+        json!({"name": "tls", "secret": {"secretName": tls_secret_name(region, id), "defaultMode": 0o440}}),
+    ];
+    if is_founder {
+        volumes.push(json!({"name": "owner", "secret": {
+            "secretName": owner_secret_name(&region.name_any()),
+            "items": [{"key": "api-key", "path": "api-key"}],
+            "defaultMode": 0o440,
+        }}));
+    }
+    volumes
+}
+
+fn format_container(region: &MeridianRegion, is_founder: bool) -> Value {
+    let key_file = format!("{OWNER_KEY_DIR}/api-key");
+    let mut arguments = vec!["format", "--if-empty", "--report", "/dev/termination-log"];
+    let mut mounts = Vec::new();
+    if is_founder {
+        arguments.extend(["--owner-key-file", key_file.as_str()]);
+        mounts.push(json!({"name": "owner", "mountPath": OWNER_KEY_DIR, "readOnly": true}));
+    }
+    container(region, FORMAT_CONTAINER, &arguments, mounts)
+}
+
+fn node_container(region: &MeridianRegion) -> Value {
+    let listeners = &region.spec.listeners;
+    let is_external = listeners.external.is_some();
+    let ports = [
+        ("grpc", CLIENT_PORT, true),
+        ("peer", PEER_PORT, true),
+        ("admin", ADMIN_PORT, true),
+        ("kafka", KAFKA_PORT, listeners.kafka),
+        ("registry", REGISTRY_PORT, listeners.schema_registry),
+        ("grpc-external", EXTERNAL_CLIENT_PORT, is_external),
+        ("kafka-external", EXTERNAL_KAFKA_PORT, is_external && listeners.kafka),
+    ];
+    let ports = ports.into_iter().filter(|(_, _, is_enabled)| *is_enabled);
+    let mut node = container(region, NODE_CONTAINER, &["serve"], Vec::new());
+    node["ports"] = ports.map(|(name, port, _)| json!({"name": name, "containerPort": port})).collect();
+    // `/healthz` succeeds while a node waits for admission or for a majority, so neither causes a restart.
+    node["startupProbe"] = probe("/healthz", 1, STARTUP_TIMEOUT_SECONDS);
+    node["livenessProbe"] = probe("/healthz", 10, 12);
+    node["readinessProbe"] = probe("/readyz", 1, 3);
+    node
+}
+
+fn probe(path: &str, period_seconds: u32, failure_threshold: u32) -> Value {
+    json!({
+        "httpGet": {"scheme": "HTTPS", "port": "admin", "path": path},
+        "periodSeconds": period_seconds,
+        "timeoutSeconds": 5,
+        "failureThreshold": failure_threshold,
+    })
+}
+
+fn container(region: &MeridianRegion, name: &str, arguments: &[&str], mut mounts: Vec<Value>) -> Value {
+    let config_file = format!("{CONFIG_DIR}/node.toml");
+    let mut arguments = arguments.to_vec();
+    arguments.extend(["--config", config_file.as_str()]);
+    mounts.extend([
+        json!({"name": "data", "mountPath": DATA_DIR}),
+        json!({"name": "config", "mountPath": CONFIG_DIR, "readOnly": true}),
+        json!({"name": "tls", "mountPath": TLS_DIR, "readOnly": true}),
+    ]);
+    json!({
+        "name": name,
+        "image": region.spec.image,
+        "imagePullPolicy": region.spec.pod.image_pull_policy,
+        "args": arguments,
+        "resources": region.spec.resources,
+        "volumeMounts": mounts,
+        "terminationMessagePolicy": "FallbackToLogsOnError",
+        "securityContext": {
+            "allowPrivilegeEscalation": false,
+            "readOnlyRootFilesystem": true,
+            "capabilities": {"drop": ["ALL"]},
+        },
+    })
+}

@@ -1,0 +1,100 @@
+//! The Services and the disruption budget of a region.
+
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use kube::ResourceExt as _;
+use serde_json::{Value, json};
+
+use super::names::{
+    ADMIN_PORT, CLIENT_PORT, EXTERNAL_CLIENT_PORT, EXTERNAL_KAFKA_PORT, KAFKA_PORT, PEER_PORT, REGISTRY_PORT,
+    external_host, node_name, nodes_service_name, object, owned_metadata, selector,
+};
+use crate::region::crd::{ExternalListener, MeridianRegion};
+
+/// Makes ExternalDNS create the DNS record of a Service.
+const HOSTNAME_ANNOTATION: &str = "external-dns.alpha.kubernetes.io/hostname";
+
+/// Returns all Services of a region whose nodes are `ids`.
+pub fn services(region: &MeridianRegion, ids: &[u32]) -> Vec<Service> {
+    let mut client_ports = client_ports(region, CLIENT_PORT, KAFKA_PORT);
+    client_ports.push(port("admin", ADMIN_PORT, ADMIN_PORT));
+    let mut services = vec![
+        // Nodes must resolve each other's names before they can become ready.
+        headless_service(region, &nodes_service_name(region), &[port("peer", PEER_PORT, PEER_PORT)], true),
+        // Clients connect to the nodes directly after their first call, so a virtual IP address would add nothing.
+        headless_service(region, &region.name_any(), &client_ports, false),
+    ];
+    if let Some(external) = &region.spec.listeners.external {
+        services.push(external_service(region, external, None));
+        services.extend(ids.iter().map(|&id| external_service(region, external, Some(id))));
+    }
+    services
+}
+
+/// Allows the eviction of one node at a time.
+pub fn disruption_budget(region: &MeridianRegion, node_count: usize) -> PodDisruptionBudget {
+    PodDisruptionBudget {
+        metadata: owned_metadata(region, &region.name_any(), None),
+        spec: Some(object(json!({
+            // `maxUnavailable` and percentages are reliable only for pods of the built-in controllers.
+            "minAvailable": node_count.saturating_sub(1),
+            "selector": {"matchLabels": selector(region, None)},
+        }))),
+        status: None,
+    }
+}
+
+fn headless_service(region: &MeridianRegion, name: &str, ports: &[Value], includes_unready: bool) -> Service {
+    Service {
+        metadata: owned_metadata(region, name, None),
+        spec: Some(object(json!({
+            "clusterIP": "None",
+            "publishNotReadyAddresses": includes_unready,
+            "selector": selector(region, None),
+            "ports": ports,
+        }))),
+        status: None,
+    }
+}
+
+/// Returns the external Service of one node, or without an `id` the Service that clients connect to first.
+fn external_service(region: &MeridianRegion, external: &ExternalListener, id: Option<u32>) -> Service {
+    let (name, host) = match id {
+        Some(id) => (node_name(region, id), external_host(external, &node_name(region, id))),
+        None => (format!("{}-external", region.name_any()), external_host(external, &region.name_any())),
+    };
+    let mut metadata = owned_metadata(region, &name, id);
+    let annotations = metadata.annotations.insert(external.annotations.clone());
+    annotations.insert(HOSTNAME_ANNOTATION.to_owned(), host);
+    let mut ports = client_ports(region, EXTERNAL_CLIENT_PORT, EXTERNAL_KAFKA_PORT);
+    if external.peers && id.is_some() {
+        ports.push(port("peer", PEER_PORT, PEER_PORT));
+    }
+    Service {
+        metadata,
+        spec: Some(object(json!({
+            "type": external.service_type,
+            "publishNotReadyAddresses": id.is_some(),
+            "selector": selector(region, id),
+            "ports": ports,
+        }))),
+        status: None,
+    }
+}
+
+fn client_ports(region: &MeridianRegion, grpc_target: u16, kafka_target: u16) -> Vec<Value> {
+    let listeners = &region.spec.listeners;
+    let mut ports = vec![port("grpc", CLIENT_PORT, grpc_target)];
+    if listeners.kafka {
+        ports.push(port("kafka", KAFKA_PORT, kafka_target));
+    }
+    if listeners.schema_registry {
+        ports.push(port("registry", REGISTRY_PORT, REGISTRY_PORT));
+    }
+    ports
+}
+
+/// `appProtocol` stops a service mesh from treating the TLS connections as plaintext gRPC.
+fn port(name: &str, port: u16, target: u16) -> Value {
+    json!({"name": name, "port": port, "targetPort": target, "protocol": "TCP", "appProtocol": "tls"})
+}

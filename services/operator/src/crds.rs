@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use kube::{CustomResourceExt as _, ResourceExt as _};
+use serde_json::Value;
 
 use crate::application;
 use crate::region::crd::MeridianRegion;
@@ -15,10 +16,26 @@ pub fn files() -> BTreeMap<String, String> {
     let definitions = application::definitions().into_iter().chain([MeridianRegion::crd()]);
     definitions
         .map(|definition| {
-            let yaml = serde_saphyr::to_string(&definition).expect("a definition is valid YAML");
+            let mut value = serde_json::to_value(&definition).expect("a definition is valid JSON");
+            remove_integer_formats(&mut value);
+            let yaml = serde_saphyr::to_string(&value).expect("a definition is valid YAML");
             (format!("{}.yaml", definition.name_any()), format!("{HEADER}{yaml}"))
         })
         .collect()
+}
+
+/// The API server warns about formats such as `uint32` whenever a definition is applied, and does not enforce them.
+fn remove_integer_formats(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            if fields.get("type").is_some_and(|type_| type_ == "integer") {
+                fields.remove("format");
+            }
+            fields.values_mut().for_each(remove_integer_formats);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_integer_formats),
+        _ => {}
+    }
 }
 
 pub fn write_files(directory: &Path) -> std::io::Result<()> {

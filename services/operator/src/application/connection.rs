@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::api::core::v1::{Namespace, Secret};
 use kube::Api;
 use meridian_resources::Cluster;
 use meridian_sdk::{Admin, ClientOptions};
@@ -12,6 +12,7 @@ use tokio::sync::Mutex;
 
 use super::failure::Failure;
 use super::item::RegionKey;
+use super::keys;
 use crate::region::client_for;
 use crate::region::crd::MeridianRegion;
 
@@ -26,8 +27,8 @@ const KAFKA_PORT: u16 = 9092;
 pub struct Connection {
     pub cluster: Cluster,
     pub admin: Admin,
-    /// Name of the region in the Meridian cluster.
-    pub region_name: String,
+    /// The expiry time that identifies the operator's API keys.
+    pub key_marker: u64,
     pub settings: ClientSettings,
 }
 
@@ -106,7 +107,11 @@ impl Connections {
                 .kafka
                 .then(|| format!("{name}-nodes.{namespace}.svc:{KAFKA_PORT}")),
         };
-        let region_name = region.region_name().to_owned();
-        Ok(Connection { cluster: Cluster::new(client, options), admin, region_name, settings })
+        // By convention, the UID of this namespace identifies a Kubernetes cluster.
+        let system = Api::<Namespace>::all(self.client.clone()).get_metadata("kube-system").await;
+        let system =
+            system.map_err(|error| Failure::kubernetes("read namespace kube-system", &error).message)?;
+        let key_marker = keys::marker(&system.metadata.uid.unwrap_or_default());
+        Ok(Connection { cluster: Cluster::new(client, options), admin, key_marker, settings })
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
 use super::connection::Connections;
 use super::drift::{self, KnownSettings};
-use super::inventory::Inventory;
+use super::inventory::{Inventory, Job};
 use super::item::{Item, Key, RegionKey, api_resource};
 use super::queue::{Next, Queue};
 use super::reconcile::Reconciler;
@@ -93,9 +93,7 @@ pub async fn run(context: Context, resync_interval: Duration) {
             }
             () = sleep_until(timer.unwrap_or_else(Instant::now).into()), if timer.is_some() => {}
             _ = resync_timer.tick(), if is_listed && drift_check.is_empty() => {
-                // Resources that are waiting for their job would look like drift.
-                let idle = controller.inventory.jobs().filter(|job| !controller.queue.contains(&job.item.key));
-                let (idle, mut known) = (idle.collect(), std::mem::take(&mut known_settings));
+                let (idle, mut known) = (controller.jobs_to_check(), std::mem::take(&mut known_settings));
                 let reconciler = reconciler.clone();
                 drift_check.spawn(async move {
                     let stale = drift::check(&reconciler.connections, idle, &mut known).await;
@@ -200,6 +198,12 @@ impl Controller {
                 self.queue.push(key);
             }
         }
+    }
+
+    /// A resource that waits for its job would look like drift. A service account's job may be writing outdated settings, however.
+    fn jobs_to_check(&self) -> Vec<Job> {
+        let is_checked = |key: &Key| key.kind == Kind::ServiceAccount || !self.queue.contains(key);
+        self.inventory.jobs().filter(|job| is_checked(&job.item.key)).collect()
     }
 
     fn update_gauges(&self, context: &Context) {

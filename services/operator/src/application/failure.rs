@@ -29,6 +29,12 @@ impl Failure {
         self.reason == CLUSTER_UNAVAILABLE
     }
 
+    /// Whether the failure is expected while a deployment starts or a region is down, and so not worth an event for each resource.
+    pub fn is_waiting(&self) -> bool {
+        self.is_unavailable()
+            || matches!(self.reason, "RegionNotReady" | "TenantNotReady" | "DependencyNotFound")
+    }
+
     /// Describes a failed Kubernetes request. `action` completes "cannot …".
     pub fn kubernetes(action: &str, error: &kube::Error) -> Self {
         let cause = match error {

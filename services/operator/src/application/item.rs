@@ -109,7 +109,7 @@ impl Item {
     pub fn parse(kind: Kind, mut object: DynamicObject) -> Self {
         let mut data = object.data.take();
         let mut take = |field: &str| data.get_mut(field).map(Value::take).unwrap_or_default();
-        let spec = parse_spec(kind, take("spec"))
+        let spec = Spec::deserialize(kind, take("spec"))
             .map_err(|error| Failure::permanent("InvalidSpec", format!("invalid spec: {error}")));
         let status = serde_json::from_value(take("status")).unwrap_or_default();
         Self { key: Key::new(kind, &object.metadata), object, spec, status }
@@ -145,17 +145,5 @@ impl Item {
     pub fn manages(&self, target: &Target) -> bool {
         self.status.object.as_ref() == Some(&target.id)
             && self.status.cluster_uuid.as_ref() == Some(&target.cluster_uuid)
-    }
-}
-
-fn parse_spec(kind: Kind, spec: Value) -> serde_json::Result<Spec> {
-    use serde_json::from_value;
-    match kind {
-        Kind::Tenant => from_value(spec).map(Spec::Tenant),
-        Kind::Schema => from_value(spec).map(Spec::Schema),
-        Kind::Stream => from_value(spec).map(Spec::Stream),
-        Kind::Group => from_value(spec).map(Spec::Group),
-        Kind::ServiceAccount => from_value(spec).map(Spec::ServiceAccount),
-        Kind::Grant => from_value(spec).map(Spec::Grant),
     }
 }

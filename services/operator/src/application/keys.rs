@@ -13,10 +13,10 @@ const MARKER_BASE_MS: u64 = 7_258_118_400_000;
 /// How long a replaced key stays valid if the account has no rotation period.
 const DEFAULT_OVERLAP: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Returns the expiry time of the keys that are created through a region. It differs between regions, so that operators in several
-/// Kubernetes clusters can each have keys for one account.
-pub fn marker(region_name: &str) -> u64 {
-    MARKER_BASE_MS + u64::from(crc32c::crc32c(region_name.as_bytes()))
+/// Returns the expiry time of the operator's keys. It differs between Kubernetes clusters, so that the operator of each can have its
+/// own keys for one account.
+pub fn marker(kubernetes_cluster_id: &str) -> u64 {
+    MARKER_BASE_MS + u64::from(crc32c::crc32c(kubernetes_cluster_id.as_bytes()))
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_people_and_other_regions_are_left_alone() {
+    fn keys_of_people_and_other_operators_are_left_alone() {
         let keys = [key("manual", 0, 0), key("a", 1, marker("eu")), key("other", 2, marker("us"))];
         assert_eq!(plan(&keys, Some("a"), marker("eu"), None, u64::MAX), expected(&[], false, None));
     }

@@ -179,7 +179,7 @@ impl Reconciler {
             status.cluster_uuid = None;
         }
         self.write_status(item, status, false, failure.reason, message).await?;
-        if previous.is_none() && failure.is_permanent {
+        if previous.is_none() && !failure.is_waiting() {
             self.context.publish(&item.reference(), EventType::Warning, failure.reason, message).await;
         }
         Ok(())

@@ -69,7 +69,7 @@ pub async fn sync(
     let stored_id = stored.as_ref().map(|key| key.id().to_string());
 
     let (admin, principal) = (&connection.admin, format!("service:{account}"));
-    let (marker, period) = (keys::marker(&connection.region_name), spec.rotation()?);
+    let (marker, period) = (connection.key_marker, spec.rotation()?);
     let mut listed = admin.list_api_keys().await?;
     listed.retain(|key| key.principal == principal);
     let now_ms = u64::try_from(Timestamp::now().as_millisecond()).unwrap_or_default();

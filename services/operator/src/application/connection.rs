@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use k8s_openapi::api::core::v1::{Namespace, Secret};
+use k8s_openapi::api::core::v1::Namespace;
 use kube::Api;
 use meridian_resources::Cluster;
 use meridian_sdk::{Admin, ClientOptions};
@@ -15,6 +15,8 @@ use super::item::RegionKey;
 use super::keys;
 use crate::region::client_for;
 use crate::region::crd::MeridianRegion;
+use crate::region::credentials::read_owner;
+use crate::region::render::KAFKA_PORT;
 
 /// A connection is replaced after this time, to pick up a new CA, key or listener.
 const CONNECTION_TTL: Duration = Duration::from_secs(30);
@@ -22,7 +24,6 @@ const CONNECTION_TTL: Duration = Duration::from_secs(30);
 const FAILURE_TTL: Duration = Duration::from_secs(3);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-const KAFKA_PORT: u16 = 9092;
 
 pub struct Connection {
     pub cluster: Cluster,
@@ -93,20 +94,12 @@ impl Connections {
         let regions = Api::<MeridianRegion>::namespaced(self.client.clone(), namespace);
         let region =
             regions.get(name).await.map_err(|error| Failure::kubernetes("read it", &error).message)?;
-        let secrets = Api::<Secret>::namespaced(self.client.clone(), namespace);
-        let owner = secrets.get(&format!("{name}-owner")).await;
-        let owner = owner.map_err(|error| Failure::kubernetes("read its owner Secret", &error).message)?;
-        let data = owner.data.unwrap_or_default();
-        let field = |field: &str| data.get(field).map(|value| String::from_utf8_lossy(&value.0).into_owned());
-        let settings = ClientSettings {
-            endpoint: field("endpoint").unwrap_or_default(),
-            ca: field("ca.crt").unwrap_or_default(),
-            kafka_bootstrap_servers: region
-                .spec
-                .listeners
-                .kafka
-                .then(|| format!("{name}-nodes.{namespace}.svc:{KAFKA_PORT}")),
-        };
+        let owner = read_owner(&self.client, namespace, name).await.map_err(|error| error.to_string())?;
+        let owner = owner.ok_or("its owner Secret does not exist")?;
+        let kafka_bootstrap_servers =
+            region.spec.listeners.kafka.then(|| format!("{name}.{namespace}.svc:{KAFKA_PORT}"));
+        let settings =
+            ClientSettings { endpoint: owner.endpoint, ca: owner.ca_bundle, kafka_bootstrap_servers };
         // By convention, the UID of this namespace identifies a Kubernetes cluster.
         let system = Api::<Namespace>::all(self.client.clone()).get_metadata("kube-system").await;
         let system =

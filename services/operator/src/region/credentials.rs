@@ -39,9 +39,11 @@ pub async fn read_owner(
 ) -> Result<Option<OwnerCredentials>, SecretError> {
     let api = Api::namespaced(client.clone(), namespace);
     let Some(secret) = secrets::read(&api, &render::owner_secret_name(name)).await? else { return Ok(None) };
+    // There is no CA until cert-manager has issued the first certificate.
+    let Some(ca_bundle) = secrets::text(&secret, CA_BUNDLE) else { return Ok(None) };
     Ok(Some(OwnerCredentials {
         api_key: secrets::required_text(&secret, API_KEY)?.trim().to_owned(),
-        ca_bundle: secrets::required_text(&secret, CA_BUNDLE)?,
+        ca_bundle: ca_bundle.to_owned(),
         endpoint: secrets::required_text(&secret, ENDPOINT)?,
     }))
 }

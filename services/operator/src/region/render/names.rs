@@ -127,11 +127,11 @@ pub fn retained_metadata(region: &MeridianRegion, name: &str, id: Option<u32>) -
 }
 
 /// Metadata of an object that Kubernetes deletes with the `MeridianRegion`.
+///
+/// A region that is being deleted owns no new objects, because foreground deletion would remove them while it drains.
 pub fn owned_metadata(region: &MeridianRegion, name: &str, id: Option<u32>) -> ObjectMeta {
-    ObjectMeta {
-        owner_references: region.controller_owner_ref(&()).map(|owner| vec![owner]),
-        ..retained_metadata(region, name, id)
-    }
+    let owner = region.controller_owner_ref(&()).filter(|_| region.metadata.deletion_timestamp.is_none());
+    ObjectMeta { owner_references: owner.map(|owner| vec![owner]), ..retained_metadata(region, name, id) }
 }
 
 /// Converts a manifest that is written as JSON in this module to its Kubernetes type.

@@ -1,1 +1,198 @@
-//! Tests.
+//! Checks the rendered objects, and `node.toml` with the node's own parser.
+
+use std::path::Path;
+
+use meridian_node::config::NodeConfig;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::region::crd::{NODE_ID_LABEL, REGION_LABEL};
+
+const UUID: &str = "5f0c3a52-7c1e-4b0a-9d55-0e6f1b2c3d4e";
+
+fn region(fields: Value) -> MeridianRegion {
+    let mut spec = json!({"image": "meridian:0.3.0", "storage": {"size": "10Gi"}});
+    spec.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+    let metadata =
+        json!({"name": "eu", "namespace": "bus", "uid": "1", "labels": {"app.kubernetes.io/instance": "a"}});
+    object(
+        json!({"apiVersion": "meridian.dev/v1alpha1", "kind": "MeridianRegion", "metadata": metadata, "spec": spec}),
+    )
+}
+
+fn all_listeners() -> Value {
+    json!({"kafka": true, "schemaRegistry": true, "external": {"domain": "example.com", "peers": true}})
+}
+
+fn render<T>(region: &MeridianRegion, render: impl FnOnce(Renderer<'_>) -> T) -> T {
+    let seed = ClusterSeed::founding(region, UUID, &[1, 2, 3]);
+    render(Renderer { region, seed: &seed, founding_disks: &[UUID.to_owned()] })
+}
+
+fn parse(text: &str) -> NodeConfig {
+    NodeConfig::parse(Path::new("/etc/meridian/node.toml"), text)
+        .unwrap_or_else(|error| panic!("{error}\n{text}"))
+}
+
+fn config(fields: Value, id: u32) -> NodeConfig {
+    parse(&render(&region(fields), |renderer| renderer.node_toml(id)).unwrap())
+}
+
+fn node(id: u32) -> NodeRecord {
+    object(json!({"id": id, "state": "Member", "zone": "b"}))
+}
+
+#[test]
+fn founders_and_later_nodes_get_valid_configurations() {
+    let founder = config(json!({}), 2);
+    assert!(founder.is_founder() && founder.auth.required);
+    assert_eq!(founder.cluster.founding_disks.len(), 1);
+    assert_eq!(founder.advertised_addresses().0, "https://eu-2.eu-nodes.bus.svc:7501");
+
+    let later = config(json!({"listeners": all_listeners()}), 4);
+    assert!(!later.is_founder() && later.cluster.founding_disks.is_empty());
+    let (peer, client) = later.advertised_addresses();
+    assert_eq!(peer, "https://eu-4.example.com:7501");
+    assert_eq!(client, "https://eu-4.eu-nodes.bus.svc:7401");
+    assert_eq!(later.kafka_address().unwrap().to_string(), "eu-4.eu-nodes.bus.svc:9092");
+    assert_eq!(later.listen.extra[0].advertise_client.as_deref(), Some("https://eu-4.example.com:7401"));
+}
+
+#[test]
+fn joined_region_lists_only_the_first_region() {
+    let seed = ClusterSeed::founding(&region(json!({})), UUID, &[1]);
+    let joined = region(json!({"regionName": "us", "shards": 4, "join": {"secretName": "eu-join"}}));
+    let config =
+        parse(&Renderer { region: &joined, seed: &seed, founding_disks: &[] }.node_toml(101).unwrap());
+    assert_eq!(config.node.region.to_string(), "us");
+    let regions: Vec<_> =
+        config.cluster.regions.iter().map(|entry| (entry.name.to_string(), entry.shards)).collect();
+    assert_eq!(regions, [("eu".to_owned(), 16)]);
+}
+
+#[test]
+fn user_settings_are_merged_and_stay_text() {
+    let settings =
+        "placement.grace = '60s'\ntls.connection_age = '600s'\nconsole.environment = 'a\" [auth] #'";
+    let config = config(json!({"config": settings, "replicationFactor": 2}), 1);
+    assert_eq!((config.placement.grace.get().as_secs(), config.placement.replication), (60, 2));
+    assert!(config.tls.peer_cert.is_some());
+    assert!(config.to_toml().unwrap().contains("[auth] #"));
+}
+
+#[test]
+fn invalid_settings_name_the_key_or_the_line() {
+    for (settings, expected) in [
+        ("[auth]\nrequired = false", "must not set auth.required"),
+        ("listen.insecure_non_loopback = true", "must not set listen.insecure_non_loopback"),
+        ("tls = { peer_mode = 'allow' }", "must not set tls.peer_mode"),
+        ("[[cluster.nodes]]\nid = 9", "must not set cluster.nodes"),
+        ("placement.replication = 1", "use spec.replicationFactor"),
+        ("node = 1", "invalid value for node"),
+        ("[log]\nlevel = debug", "line 2"),
+    ] {
+        let error =
+            render(&region(json!({"config": settings})), |renderer| renderer.revision(1)).unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn memory_limit_is_passed_to_the_node() {
+    let limit = |quantity: &str| json!({"limits": {"memory": quantity}});
+    let memory = |fields: Value| config(fields, 1).limits.memory.map(|size| size.get());
+    assert_eq!(memory(json!({})), None);
+    assert_eq!(memory(json!({"resources": limit("1.5Gi")})), Some(3 << 29));
+    assert_eq!(memory(json!({"resources": limit("2e9")})), Some(2_000_000_000));
+    assert_eq!(memory(json!({"resources": limit("4Gi"), "config": "limits.memory = '3GiB'"})), Some(3 << 30));
+    for quantity in ["512m", "100Mi", "2GB", "-1Gi", ""] {
+        let result = render(&region(json!({"resources": limit(quantity)})), |renderer| renderer.revision(1));
+        assert_eq!(result, Err(RenderError::InvalidMemoryLimit(quantity.to_owned())));
+    }
+}
+
+#[test]
+fn revision_changes_only_if_a_restart_is_needed() {
+    let revision = |fields: Value| render(&region(fields), |renderer| renderer.revision(1)).unwrap();
+    let base = revision(json!({}));
+    for fields in [
+        json!({"nodes": 5, "replicationFactor": 5, "zones": ["a"], "deletionPolicy": "Delete"}),
+        json!({"storage": {"size": "20Gi", "storageClassName": "fast"}}),
+        json!({"certificates": {"caGeneration": 1, "extraHosts": ["bus.example.com"]}}),
+        json!({"config": "# A comment."}),
+    ] {
+        assert_eq!(revision(fields.clone()), base, "{fields}");
+    }
+    for fields in [
+        json!({"image": "meridian:0.3.1"}),
+        json!({"config": "log.level = 'debug'"}),
+        json!({"listeners": {"kafka": true}}),
+        json!({"resources": {"requests": {"cpu": "2"}}}),
+        json!({"pod": {"annotations": {"restartedAt": "now"}}}),
+    ] {
+        assert_ne!(revision(fields.clone()), base, "{fields}");
+    }
+    assert_eq!(
+        revision(json!({"config": "log.level = 'warn'\nlog.format = 'json'"})),
+        revision(json!({"config": "[log]\nformat = \"json\"\nlevel = \"warn\""}))
+    );
+    let region = region(json!({}));
+    let seed = ClusterSeed::founding(&region, UUID, &[7]);
+    assert_eq!(Renderer { region: &region, seed: &seed, founding_disks: &[] }.revision(1).unwrap(), base);
+}
+
+#[test]
+fn pod_keeps_the_operators_labels_and_its_zone() {
+    let region = region(json!({"pod": {"labels": {"meridian.dev/node-id": "9", "team": "bus"}}}));
+    let pod = render(&region, |renderer| renderer.pod(&node(1))).unwrap();
+    let labels = pod.metadata.labels.unwrap();
+    assert_eq!((labels[NODE_ID_LABEL].as_str(), labels["team"].as_str()), ("1", "bus"));
+    assert_eq!(pod.spec.unwrap().node_selector.unwrap()["topology.kubernetes.io/zone"], "b");
+}
+
+#[test]
+fn only_the_init_container_of_a_founder_mounts_the_owner_key() {
+    let spec = |id: u32| json!(render(&region(json!({})), |renderer| renderer.pod(&node(id))).unwrap().spec);
+    assert!(spec(1)["initContainers"].to_string().contains("owner"));
+    assert!(!spec(1)["containers"].to_string().contains("owner"));
+    assert!(!spec(4).to_string().contains("owner"));
+}
+
+#[test]
+fn claim_is_not_deleted_with_the_resource() {
+    let metadata = render(&region(json!({})), |renderer| renderer.claim(&node(1))).metadata;
+    let labels = metadata.labels.unwrap();
+    assert_eq!(metadata.owner_references, None);
+    assert!(labels[REGION_LABEL] == "eu" && !labels.contains_key("app.kubernetes.io/instance"));
+}
+
+#[test]
+fn external_services_target_the_external_listener() {
+    let region = region(json!({"listeners": all_listeners()}));
+    let services = json!(services(&region, &[4]));
+    let summary: Vec<String> = services
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|service| {
+            let ports = service["spec"]["ports"].as_array().unwrap().iter();
+            let targets: Vec<String> = ports.map(|port| port["targetPort"].to_string()).collect();
+            format!("{} {}", service["metadata"]["name"].as_str().unwrap(), targets.join(","))
+        })
+        .collect();
+    assert_eq!(
+        summary,
+        ["eu-nodes 7501", "eu 7401,9092,8081,7601", "eu-external 7402,9094,8081", "eu-4 7402,9094,8081,7501"]
+    );
+    assert_eq!(services[3]["spec"]["selector"][NODE_ID_LABEL], "4");
+    assert_eq!(join_endpoint(&region), "https://eu.example.com:7401");
+    let hosts = server_hosts(&region, 4);
+    for host in ["eu.example.com", "eu-4.example.com", "eu.bus.svc", "eu-4.eu-nodes.bus.svc"] {
+        assert!(hosts.iter().any(|name| name == host), "{host}");
+    }
+}
+
+#[test]
+fn disruption_budget_allows_one_eviction() {
+    assert_eq!(json!(disruption_budget(&region(json!({})), 5))["spec"]["minAvailable"], 4);
+}

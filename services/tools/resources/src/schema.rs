@@ -36,7 +36,7 @@ pub struct SchemaSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub normalize: Option<bool>,
     /// Schemas that `text` refers to.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub references: Vec<SchemaReference>,
     /// Source of the schema. It is registered as a new version, unless the subject already has it.
     pub text: String,

@@ -39,7 +39,7 @@ pub struct StreamSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retention_bytes: Option<Size>,
     /// Retention overrides, by region name.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub region_retention: BTreeMap<String, RegionRetention>,
     /// Minimum number of regions that store an event before it is acknowledged. By default, the publisher decides.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -47,7 +47,7 @@ pub struct StreamSpec {
     pub min_regions: Option<u32>,
     /// Regions that store the stream. Defaults to all regions of the tenant. A region that is removed from the list
     /// erases its copy, and cannot be added again.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub regions: Vec<String>,
     /// The stream's share of a saturated link between regions. Defaults to `normal`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -65,7 +65,7 @@ pub struct StreamSpec {
     #[serde(default, skip_serializing_if = "is_default")]
     pub deletion_protection: bool,
     /// Labels of the stream in the cluster.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub labels: BTreeMap<String, String>,
     /// The stream's owner, description and schema enforcement.
     #[serde(skip_serializing_if = "Option::is_none")]

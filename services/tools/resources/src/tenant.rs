@@ -18,14 +18,14 @@ pub struct TenantSpec {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// Kubernetes namespaces whose resources belong to this tenant.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub namespaces: Vec<String>,
     /// The MeridianRegion through which the operator manages the tenant and its resources.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub region_ref: Option<RegionRef>,
     /// Regions that may store the tenant's data. Defaults to all regions. A region that is removed from the list erases
     /// its copy, and cannot be added again.
-    #[serde(default, skip_serializing_if = "is_default")]
+    #[serde(default, deserialize_with = "crate::units::null_as_empty", skip_serializing_if = "is_default")]
     pub regions: Vec<String>,
     /// Limits of the tenant. An omitted limit is unlimited, and 0 allows nothing.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -76,7 +76,13 @@ pub enum Command {
     /// Import data from another system while that system keeps running.
     #[command(subcommand, after_help = exit::EXIT_CODES_HELP)]
     Import(import::Command),
-    /// Export the cluster's existing resources as Terraform configuration.
+    /// Make the cluster match YAML files of tenants, streams, groups, schemas, service accounts and grants.
+    #[command(after_help = exit::EXIT_CODES_HELP)]
+    Apply(meridian_apply::ApplyArgs),
+    /// Show what `apply` would change. Exits with 1 if the cluster differs from the files.
+    #[command(after_help = exit::EXIT_CODES_HELP)]
+    Diff(meridian_apply::DiffArgs),
+    /// Export the cluster's existing resources as YAML or as Terraform configuration.
     #[command(after_help = exit::EXIT_CODES_HELP)]
     Export(export::Args),
     /// Write a diagnostics archive with the versions, settings, metrics and recent errors of all nodes. The archive
@@ -211,6 +217,8 @@ impl Command {
             Self::Sink(command) => block_on(sink::run(command)),
             Self::Backup(command) => block_on(backup::run(command)),
             Self::Import(command) => block_on(import::run(command)),
+            Self::Apply(args) => block_on(meridian_apply::apply(args)),
+            Self::Diff(args) => block_on(meridian_apply::diff(args)),
             Self::Export(args) => block_on(export::run(args)),
             Self::Disk(command) => meridian_disk::run(&command),
             Self::Context(command) => context::run(command),

@@ -1,4 +1,4 @@
-//! Implements `meridian export`, which writes the cluster's resources as Terraform configuration.
+//! Implements `meridian export`, which writes the cluster's resources as Terraform configuration or YAML.
 
 mod billing;
 mod groups;
@@ -22,16 +22,21 @@ use self::hcl::{HclDocument, HclValue, ResourceBlock};
 
 /// Arguments for `meridian export`.
 #[derive(Debug, clap::Args)]
+#[command(group(clap::ArgGroup::new("format").required(true)))]
 pub struct Args {
     /// Export Terraform configuration (HCL), with a resource and an import block for each tenant, stream, consumer
     /// group, work queue, service account, grant, rate card, organisation, budget, quota and configured link.
-    #[arg(long, required = true)]
+    #[arg(long, group = "format")]
     hcl: bool,
+    /// Export YAML for `meridian apply` and the Kubernetes operator: tenants with their quotas, schemas, streams,
+    /// consumer groups, work queues, service accounts and grants.
+    #[arg(long, group = "format")]
+    yaml: bool,
     /// Export only this tenant, with its streams, grants and quota.
     #[arg(long, value_name = "TENANT")]
     tenant: Option<TenantName>,
-    /// Region that the Terraform provider connects to. In a multi-region cluster, region-scoped groups and queues are
-    /// exported only with this flag.
+    /// Region that the Terraform provider or `meridian apply` connects to. In a multi-region cluster, region-scoped
+    /// groups and queues are exported only with this flag.
     #[arg(long, value_name = "REGION")]
     region: Option<String>,
     /// How long to wait for a node to respond.
@@ -42,6 +47,9 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> Outcome {
+    if args.yaml {
+        return meridian_apply::export(&args.target, args.tenant, args.region, args.timeout).await;
+    }
     let admin = args.target.client(Vec::new(), args.timeout)?.admin();
     let is_tenant_selected =
         |tenant: &str| args.tenant.as_ref().is_none_or(|selected| selected.as_str() == tenant);

@@ -1,6 +1,7 @@
 //! End-to-end tests on a secure development cluster. Every command works with `cluster.json` alone, and missing
 //! credentials produce a clear error.
 
+mod apply;
 mod backup;
 mod billing;
 mod clock;

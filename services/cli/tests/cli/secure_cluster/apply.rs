@@ -1,0 +1,104 @@
+//! End-to-end tests of `meridian apply`, `meridian diff` and `meridian export --yaml`.
+
+use std::io::Write as _;
+use std::process::Stdio;
+
+use tempfile::TempDir;
+
+use super::{DevCluster, TestUser};
+
+const TARGET: &str = "--cluster data/cluster.json --region us";
+
+/// Returns the example from the manual.
+fn example() -> &'static str {
+    let page = include_str!("../../../../../docs/operate/gitops.md");
+    page.split_once("```yaml\n").unwrap().1.split_once("```").unwrap().0
+}
+
+fn stream(name: &str, spec: &str) -> String {
+    format!(
+        "---\napiVersion: meridian.dev/v1alpha1\nkind: MeridianStream\nmetadata: {{name: {name}}}\nspec: {{{spec}}}\n"
+    )
+}
+
+fn write_bus_file(user: &TestUser, name: &str, text: &str) {
+    let path = user.0.path().join("bus").join(name);
+    std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+    std::fs::write(path, text).unwrap();
+}
+
+/// Runs a command that must exit with `code`, and returns its stdout followed by its stderr.
+fn run(user: &TestUser, code: i32, line: &str, stdin: &str) -> String {
+    let mut child = user.command(&format!("{line} {TARGET}")).stdin(Stdio::piped()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(stdin.as_bytes()).unwrap();
+    let output = child.wait_with_output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert_eq!(output.status.code(), Some(code), "{line}: {text}");
+    text
+}
+
+#[track_caller]
+fn assert_contains(text: &str, expected: &str) {
+    assert!(text.contains(expected), "expected {expected:?} in: {text}");
+}
+
+#[test]
+fn invalid_files_are_rejected_without_a_cluster() {
+    let user = TestUser(TempDir::new().unwrap());
+    write_bus_file(&user, "notes.txt", "not YAML: [");
+    assert_contains(&run(&user, 2, "apply -f bus --prune", ""), "no Meridian resources");
+
+    write_bus_file(&user, "a.yaml", &format!("\u{feff}{}", stream("a", "").replace('\n', "\r\n")));
+    write_bus_file(&user, "b/b.yml", &(stream("a", "") + &stream("b", "retention: 7")));
+    write_bus_file(&user, "c.yaml", &stream("c", "partitons: 1"));
+    let errors = run(&user, 2, "apply -f bus", "");
+    assert_contains(&errors, "bus/b/b.yml:3: stream TENANT/a is already declared at bus/a.yaml:3");
+    assert_contains(&errors, "bus/b/b.yml:8: MeridianStream b: spec.retention: invalid duration");
+    assert_contains(&errors, "bus/c.yaml:5: unknown field");
+}
+
+#[test]
+fn files_are_applied_compared_exported_and_pruned() {
+    let user = TestUser(TempDir::new().unwrap());
+    let _cluster = DevCluster::start(&user, &user.0.path().join("data"), " --secure");
+    let run_ok = |line: &str| run(&user, 0, line, "");
+    let settings = "tenant: shop, regions: [us, eu], priority: high, deletionProtection: true, \
+        maxMessageBytes: 2MiB, regionRetention: {eu: {retention: 1d}}, contract: {owner: ada}";
+    write_bus_file(&user, "shop.yaml", example());
+    write_bus_file(&user, "old.yaml", &stream("old", settings));
+    assert_contains(&run(&user, 1, "diff -f bus", ""), "+ create stream shop/orders\n");
+    assert_contains(&run_ok("apply -f bus --dry-run"), "7 to create");
+    assert_contains(&run_ok("apply -f bus"), "7 created");
+    assert_contains(&run_ok("diff -f bus --prune"), "0 to delete, 7 unchanged");
+    let exported = user.run_ok(&format!("export --yaml {TARGET}"));
+    assert_contains(&run(&user, 0, "diff -f - --prune", &exported), "0 to delete, 9 unchanged");
+
+    // Drift is repaired.
+    run_ok("stream update orders --tenant shop --label stray=1");
+    assert_contains(&run(&user, 1, "diff -f bus", ""), "    labels.stray: 1 -> (default)\n");
+    assert_contains(&run_ok("apply -f bus"), "updated stream shop/orders\n");
+
+    // One impossible change prevents all others.
+    run_ok("service-account create admin");
+    for (correct, mistake, code, expected) in [
+        ("partitions: 8", "partitions: 2", 3, "cannot reduce the partitions"),
+        ("integer", "string", 3, "the schema is incompatible"),
+        ("{name: checkout,", "{name: admin,", 3, "has no home tenant"),
+        ("  stream: orders", "  stream: odrers", 2, "stream shop/odrers does not exist"),
+    ] {
+        let files = example().replace(correct, mistake) + &stream("new", "");
+        assert_contains(&run(&user, code, "apply -f -", &files), expected);
+    }
+    assert!(!run_ok("stream list").contains("new"));
+
+    // Pruning respects deletion protection, a piped "no", and other tenants.
+    run_ok("stream create unrelated");
+    assert_contains(&run(&user, 3, "apply -f bus/shop.yaml --prune", ""), "deletion protection");
+    write_bus_file(&user, "old.yaml", &stream("old", "tenant: shop"));
+    assert_contains(&run_ok("apply -f bus"), "1 updated");
+    assert_contains(&run_ok("diff -f bus"), "7 unchanged");
+    let declined = run(&user, 2, "apply -f bus/shop.yaml --prune", "no\n");
+    assert_contains(&declined, "delete stream shop/old, with its events");
+    assert_contains(&run_ok("apply -f bus/shop.yaml --prune"), "1 deleted, 6 unchanged");
+    assert_contains(&run_ok("stream list"), "unrelated");
+}

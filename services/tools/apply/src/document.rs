@@ -1,0 +1,295 @@
+//! Parses YAML documents in the layout of Kubernetes objects, keeping their line numbers.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use meridian_resources::{API_VERSION, Kind, Spec};
+use meridian_types::listed;
+use serde::de::{self, DeserializeSeed, IgnoredAny, MapAccess};
+use serde::{Deserialize, Deserializer};
+use serde_json::Value;
+use serde_saphyr::{MessageFormatter as _, Spanned, UserMessageFormatter};
+
+/// The fields of Kubernetes' `ObjectMeta` that have no meaning without Kubernetes.
+const IGNORED_METADATA: [&str; 13] = [
+    "annotations",
+    "creationTimestamp",
+    "deletionGracePeriodSeconds",
+    "deletionTimestamp",
+    "finalizers",
+    "generateName",
+    "generation",
+    "labels",
+    "managedFields",
+    "ownerReferences",
+    "resourceVersion",
+    "selfLink",
+    "uid",
+];
+
+/// A line number, and what is wrong there.
+pub(crate) type Fault = (u64, String);
+
+#[derive(Debug, PartialEq)]
+pub(crate) struct Document {
+    /// The line of `kind`.
+    pub line: u64,
+    pub name: String,
+    pub namespace: Option<String>,
+    pub spec: Spec,
+}
+
+/// The contents of one file.
+#[derive(Debug, Default)]
+pub(crate) struct Contents {
+    pub documents: Vec<Document>,
+    /// The `kind` of each document that is not for `meridian apply`.
+    pub ignored_kinds: Vec<String>,
+    pub faults: Vec<Fault>,
+}
+
+#[derive(Default)]
+struct RawDocument {
+    api_version: Option<Spanned<String>>,
+    kind: Option<Spanned<String>>,
+    metadata: Option<Spanned<BTreeMap<String, Value>>>,
+    spec: Option<Spec>,
+    /// The spec, if it came before `apiVersion` or `kind`.
+    untyped_spec: Option<Spanned<Value>>,
+    items: Vec<RawDocument>,
+    unknown_field: Option<Fault>,
+}
+
+/// Deserialises the spec of one kind, or null.
+struct SpecOf(Kind);
+
+impl<'de> DeserializeSeed<'de> for SpecOf {
+    type Value = Option<Spec>;
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Option<Spec>, D::Error> {
+        deserializer.deserialize_option(self)
+    }
+}
+
+impl<'de> de::Visitor<'de> for SpecOf {
+    type Value = Option<Spec>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the spec of a {}", self.0.as_str())
+    }
+
+    fn visit_none<E: de::Error>(self) -> Result<Option<Spec>, E> {
+        Ok(None)
+    }
+
+    fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<Option<Spec>, D::Error> {
+        Spec::deserialize(self.0, deserializer).map(Some)
+    }
+}
+
+struct DocumentVisitor;
+
+impl<'de> de::Visitor<'de> for DocumentVisitor {
+    type Value = RawDocument;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a resource with apiVersion, kind, metadata and spec")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<RawDocument, A::Error> {
+        let mut document = RawDocument::default();
+        while let Some(key) = map.next_key::<String>()? {
+            match key.as_str() {
+                "apiVersion" => document.api_version = map.next_value()?,
+                "kind" => document.kind = map.next_value()?,
+                "metadata" => document.metadata = map.next_value()?,
+                "spec" => match document.resource_kind() {
+                    Some(kind) => document.spec = map.next_value_seed(SpecOf(kind))?,
+                    None => document.untyped_spec = Some(map.next_value()?),
+                },
+                // kubectl writes `items` before `kind`.
+                "items" if document.kind.is_none() || document.is_list() => {
+                    document.items = map.next_value::<Option<_>>()?.unwrap_or_default();
+                }
+                "status" => {
+                    map.next_value::<IgnoredAny>()?;
+                }
+                _ => {
+                    let line = map.next_value::<Spanned<IgnoredAny>>()?.referenced.line();
+                    let fault = format!("unknown field {key:?}: expected apiVersion, kind, metadata or spec");
+                    document.unknown_field.get_or_insert((line, fault));
+                }
+            }
+        }
+        Ok(document)
+    }
+}
+
+impl<'de> Deserialize<'de> for RawDocument {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(DocumentVisitor)
+    }
+}
+
+fn text(field: &Option<Spanned<String>>) -> &str {
+    field.as_ref().map_or("", |field| field.value.as_str())
+}
+
+fn line_of<T>(field: &Option<Spanned<T>>) -> Option<u64> {
+    field.as_ref().map(|field| field.referenced.line())
+}
+
+impl RawDocument {
+    fn resource_kind(&self) -> Option<Kind> {
+        let kind = Kind::ALL.into_iter().find(|kind| kind.as_str() == text(&self.kind));
+        kind.filter(|_| text(&self.api_version) == API_VERSION)
+    }
+
+    fn is_list(&self) -> bool {
+        text(&self.kind).ends_with("List")
+    }
+
+    fn add_to(self, contents: &mut Contents) {
+        if self.is_list() {
+            match self.unknown_field {
+                Some(fault) if self.items.is_empty() && text(&self.kind) == "List" => {
+                    contents.faults.push(fault)
+                }
+                _ => self.items.into_iter().for_each(|item| item.add_to(contents)),
+            }
+            return;
+        }
+        let result = match self.resource_kind() {
+            Some(kind) => self.into_document(kind).map(|document| contents.documents.push(document)),
+            None => self.foreign_kind().map(|kind| contents.ignored_kinds.push(kind)),
+        };
+        contents.faults.extend(result.err());
+    }
+
+    /// Returns the kind of a document that is to be ignored. Fails if it may be a misspelt resource, because `--prune`
+    /// would delete its object.
+    fn foreign_kind(&self) -> Result<String, Fault> {
+        let (api_version, kind) = (text(&self.api_version), text(&self.kind));
+        let lines = [line_of(&self.kind), line_of(&self.api_version), line_of(&self.metadata)];
+        let Some(line) = lines.into_iter().flatten().next().or(line_of(&self.untyped_spec)) else {
+            return Ok("no kind".to_owned());
+        };
+        let is_ours = [api_version, kind].iter().any(|text| text.to_lowercase().starts_with("meridian"));
+        if !kind.is_empty() && !is_ours || kind == "MeridianRegion" {
+            Ok(kind.to_owned())
+        } else if api_version != API_VERSION && !kind.is_empty() {
+            let line = line_of(&self.api_version).unwrap_or(line);
+            Err((line, format!("invalid apiVersion {api_version:?}: expected {API_VERSION}")))
+        } else {
+            let fault =
+                if kind.is_empty() { "kind is missing".to_owned() } else { format!("unknown kind {kind:?}") };
+            Err((line, format!("{fault}: expected one of {}", listed(Kind::ALL.map(Kind::as_str)))))
+        }
+    }
+
+    fn into_document(self, kind: Kind) -> Result<Document, Fault> {
+        if let Some(fault) = self.unknown_field {
+            return Err(fault);
+        }
+        let line = line_of(&self.kind).unwrap_or_default();
+        let metadata_line = line_of(&self.metadata).unwrap_or(line);
+        let (mut name, mut namespace) = (None, None);
+        for (key, value) in self.metadata.map(|metadata| metadata.value).unwrap_or_default() {
+            match (key.as_str(), value) {
+                ("name", Value::String(text)) => name = Some(text),
+                ("namespace", Value::String(text)) => namespace = Some(text),
+                ("name" | "namespace", Value::Null) => {}
+                ("name" | "namespace", _) => {
+                    return Err((
+                        metadata_line,
+                        format!("metadata.{key} must be a string; put it in quotes"),
+                    ));
+                }
+                (key, _) if IGNORED_METADATA.contains(&key) => {}
+                _ => return Err((metadata_line, format!("unknown field {key:?} in metadata"))),
+            }
+        }
+        let name = name.ok_or_else(|| (metadata_line, "metadata.name is missing".to_owned()))?;
+        let spec = match self.spec {
+            Some(spec) => spec,
+            None => {
+                let spec_line = line_of(&self.untyped_spec).unwrap_or(line);
+                let value = self.untyped_spec.map(|spec| spec.value).filter(|value| !value.is_null());
+                Spec::deserialize(kind, value.unwrap_or_else(|| serde_json::json!({})))
+                    .map_err(|error| (spec_line, format!("invalid spec: {error}")))?
+            }
+        };
+        Ok(Document { line, name, namespace, spec })
+    }
+}
+
+pub(crate) fn parse(text: &str) -> Contents {
+    // The default budget allows only 1,024 documents. Its limits on aliases and nesting remain.
+    let budget =
+        serde_saphyr::budget! { max_documents: usize::MAX, max_nodes: usize::MAX, max_events: usize::MAX };
+    let options = serde_saphyr::options! { budget: budget, with_snippet: false };
+    let mut contents = Contents::default();
+    match serde_saphyr::from_multiple_with_options::<RawDocument>(text, options) {
+        Ok(documents) => documents.into_iter().for_each(|document| document.add_to(&mut contents)),
+        Err(error) => {
+            let line = error.location().map_or(1, |location| location.line());
+            contents.faults.push((line, UserMessageFormatter.format_message(&error).into_owned()));
+        }
+    }
+    contents
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_resources::StreamSpec;
+
+    use super::*;
+
+    const STREAM: &str = "apiVersion: meridian.dev/v1alpha1\nkind: MeridianStream\nmetadata:\n  name: orders\nspec:\n  partitions: 8\n";
+
+    #[test]
+    fn accepts_files_as_people_and_kubectl_write_them() {
+        let kubectl_list = "apiVersion: v1\nitems:\n- apiVersion: meridian.dev/v1alpha1\n  kind: MeridianStream\n  \
+             metadata:\n    name: orders\n    generation: 2\n    finalizers: [a]\n  spec:\n    partitions: 8\n  \
+             status:\n    conditions: []\nkind: List\nmetadata:\n  resourceVersion: \"\"\n";
+        let spec_first = "spec: {partitions: 8}\nmetadata: {name: orders}\nkind: MeridianStream\napiVersion: meridian.dev/v1alpha1";
+        let expected = Spec::Stream(StreamSpec { partitions: Some(8), ..StreamSpec::default() });
+        let with_empty_documents = format!("# comment\n---\n---\n{STREAM}  labels:\n---\n");
+        for text in [STREAM, &STREAM.replace('\n', "\r\n"), &with_empty_documents, kubectl_list, spec_first] {
+            let contents = parse(text);
+            assert_eq!(contents.faults, [], "{text}");
+            let documents: Vec<_> =
+                contents.documents.iter().map(|row| (row.name.as_str(), &row.spec)).collect();
+            assert_eq!(documents, [("orders", &expected)], "{text}");
+        }
+        assert_eq!(parse(&format!("{STREAM}---\n").repeat(1100)).documents.len(), 1100);
+    }
+
+    #[test]
+    fn ignores_other_kinds() {
+        let others = "apiVersion: apps/v1\nkind: Deployment\nspec: {replicas: 1}\n---\n\
+             apiVersion: meridian.dev/v1alpha1\nkind: MeridianRegion\nspec: {nodes: 3}\n---\nimage: {tag: 1}\n";
+        let contents = parse(others);
+        assert_eq!((contents.documents, contents.faults), (vec![], vec![]));
+        assert_eq!(contents.ignored_kinds, ["Deployment", "MeridianRegion", "no kind"]);
+    }
+
+    #[test]
+    fn reports_the_line_of_each_mistake() {
+        for (correct, mistake, line, word) in [
+            ("partitions", "partitons", 6, "partitons"),
+            ("  partitions", "partitions", 6, "partitions"),
+            ("8", "many", 6, ""),
+            ("8\n", "8\n  partitions: 9\n", 7, "partitions"),
+            ("name:", "nmae:", 4, "nmae"),
+            ("MeridianStream", "MeridianSteam", 2, "MeridianStream"),
+            ("v1alpha1", "v2", 1, "v1alpha1"),
+            ("kind", "Kind", 1, "kind is missing"),
+        ] {
+            let contents = parse(&STREAM.replace(correct, mistake));
+            let is_reported =
+                matches!(&contents.faults[..], [fault] if fault.0 == line && fault.1.contains(word));
+            assert!(is_reported, "{mistake}: {:?}", contents.faults);
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Implements `meridian export --yaml`.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use meridian_connect::target::ClusterTarget;
+use meridian_resources::{API_VERSION, Cluster, Error, Kind, ObjectId, Resource, Spec};
+use meridian_sdk::ClientOptions;
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output;
+use meridian_types::{TenantName, counted, listed};
+use serde::Serialize;
+
+use crate::failure::to_failure;
+
+/// Leaves room for a numeric suffix within Kubernetes' limit of 253 characters.
+const MAX_NAME_LENGTH: usize = 240;
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Document {
+    api_version: &'static str,
+    kind: &'static str,
+    metadata: Metadata,
+    spec: Spec,
+}
+
+#[derive(Serialize)]
+struct Metadata {
+    name: String,
+}
+
+/// Prints the objects of one tenant, or of all tenants, with the regional groups of `region`.
+///
+/// # Errors
+/// The tenant does not exist, or a call fails.
+pub async fn export(
+    target: &ClusterTarget,
+    tenant: Option<TenantName>,
+    region: Option<String>,
+    timeout: Duration,
+) -> Outcome {
+    let client = match &region {
+        Some(_) => target.region_client(region.clone(), timeout)?,
+        None => target.tenant_client(TenantName::default(), timeout)?,
+    };
+    let admin = client.admin();
+    let has_region = region.is_some() || target.region_client(None, timeout).is_ok();
+    let cluster = Cluster::new(client, ClientOptions { retry_for: timeout, ..ClientOptions::default() });
+    let mut tenants = cluster.tenants().await.map_err(to_failure)?;
+    if let Some(tenant) = &tenant {
+        tenants.retain(|name| name == tenant);
+        if tenants.is_empty() {
+            return Err(Failure::bad_input(format!(
+                "tenant {tenant} does not exist, or you have no permissions in it"
+            )));
+        }
+    }
+    let mut resources = Vec::new();
+    for tenant in &tenants {
+        for kind in Kind::ALL {
+            match Box::pin(cluster.export(tenant, kind)).await {
+                Ok(rows) => resources.extend(rows),
+                Err(error) if is_out_of_reach(&error) => {
+                    eprintln!("meridian: skipped kind {} in tenant {tenant}: {error}", kind.as_str());
+                }
+                Err(error) => return Err(to_failure(error)),
+            }
+        }
+    }
+    let is_regional =
+        |resource: &Resource| matches!(resource.spec(), Spec::Group(group) if group.scope.is_none());
+    if !has_region {
+        resources.retain(|resource| !is_regional(resource));
+        eprintln!("meridian: regional consumer groups and work queues are exported only with --region");
+    }
+    if tenant.is_none()
+        && let Ok(accounts) = admin.list_service_accounts().await
+    {
+        let exported = resources.iter().map(Resource::id).filter(|id| id.kind == Kind::ServiceAccount);
+        let exported: HashSet<String> = exported.map(|id| format!("service:{}", id.name)).collect();
+        let skipped: Vec<String> =
+            accounts.into_iter().map(|row| row.name).filter(|name| !exported.contains(name)).collect();
+        if !skipped.is_empty() {
+            eprintln!(
+                "meridian: skipped {} without a home tenant (see `meridian tenant home`) or with a cluster-wide grant: {}",
+                counted(skipped.len(), "service account"),
+                listed(&skipped)
+            );
+        }
+    }
+    output::file(to_yaml(&resources)?.as_bytes())?;
+    Ok(Exit::Ok)
+}
+
+/// Whether the principal may not read the objects, or the connected region does not store them.
+fn is_out_of_reach(error: &Error) -> bool {
+    error.reason() == "PermissionDenied"
+        || matches!(error, Error::Client(error) if error.allowed_regions().is_some())
+}
+
+/// Returns a valid Kubernetes name that resembles the object's name.
+fn kubernetes_name(id: &ObjectId) -> String {
+    let name = id.name.trim_start_matches("service:").to_ascii_lowercase();
+    let name: String = name.chars().take(MAX_NAME_LENGTH).collect();
+    let label = |label: &str| {
+        let words = label.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty());
+        words.collect::<Vec<_>>().join("-")
+    };
+    let labels: Vec<String> = name.split('.').map(label).filter(|label| !label.is_empty()).collect();
+    if labels.is_empty() { "unnamed".to_owned() } else { labels.join(".") }
+}
+
+fn to_yaml(resources: &[Resource]) -> Result<String, Failure> {
+    let (mut documents, mut names) = (Vec::new(), HashSet::new());
+    for resource in resources {
+        let (id, mut spec) = (resource.id(), resource.spec().clone());
+        let base = kubernetes_name(id);
+        let (mut name, mut number) = (base.clone(), 1);
+        while !names.insert((id.kind, name.clone())) {
+            number += 1;
+            name = format!("{base}-{number}");
+        }
+        let (own_name, tenant) = match &mut spec {
+            Spec::Tenant(spec) => (Some(&mut spec.name), None),
+            Spec::Schema(spec) => (Some(&mut spec.subject), Some(&mut spec.tenant)),
+            Spec::Stream(spec) => (Some(&mut spec.name), Some(&mut spec.tenant)),
+            Spec::Group(spec) => (Some(&mut spec.name), Some(&mut spec.tenant)),
+            Spec::ServiceAccount(spec) => (Some(&mut spec.name), Some(&mut spec.tenant)),
+            Spec::Grant(spec) => (None, Some(&mut spec.tenant)),
+        };
+        if let Some(own_name) = own_name {
+            own_name.take_if(|own_name| *own_name == name);
+        }
+        if let Some(tenant) = tenant {
+            *tenant = Some(id.tenant.to_string());
+        }
+        let document =
+            Document { api_version: API_VERSION, kind: id.kind.as_str(), metadata: Metadata { name }, spec };
+        let text = serde_saphyr::to_string(&document);
+        documents
+            .push(text.map_err(|error| Failure::bad_input(format!("cannot write {id} as YAML: {error}")))?);
+    }
+    Ok(documents.join("---\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_resources::{Contract, StreamSpec};
+
+    use super::*;
+    use crate::files::SourceFile;
+    use crate::manifest::Documents;
+
+    #[test]
+    fn any_text_and_name_survives_export_and_parsing() {
+        let long = "word  ".repeat(60);
+        let texts = [
+            "no",
+            "1.10",
+            "0x1f",
+            "~",
+            "",
+            " a",
+            "a: b # c",
+            "a\r\nb",
+            "\n\n x \n\n",
+            "---\n",
+            "\u{1b}é\t",
+            &long,
+        ];
+        let names = ["Orders_EU", "orders-eu", "123", "null", "no", "_"];
+        let stream = |name: &str, text: &str| {
+            let spec = StreamSpec {
+                labels: [(format!("k{text}"), text.to_owned()), (text.to_owned(), "v".to_owned())].into(),
+                contract: Some(Contract { description: text.to_owned(), ..Contract::default() }),
+                ..StreamSpec::default()
+            };
+            Resource::new(name, &TenantName::default(), spec).unwrap()
+        };
+        for text in texts {
+            let resources = names.map(|name| stream(name, text));
+            let yaml = to_yaml(&resources).unwrap();
+            assert!(yaml.contains("name: orders-eu-2\n"), "{yaml}");
+            let manifest = Documents::parse(&[SourceFile { name: yaml.clone(), text: yaml }]).resolve(None);
+            assert_eq!(manifest.unwrap().resources, resources);
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Turns files into validated resources, with one resource for each object. Performs no I/O.
+
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap};
+
+use meridian_resources::{Error, Kind, Resource, Spec};
+use meridian_terminal::exit::Failure;
+use meridian_types::{TenantName, counted, listed};
+
+use crate::document::{self, Document};
+use crate::failure::Problems;
+use crate::files::SourceFile;
+
+pub(crate) const NOTHING_CHANGED: &str = "nothing was changed";
+
+/// The documents of all files.
+pub(crate) struct Documents {
+    /// Each document, with its position as `FILE:LINE`.
+    documents: Vec<(String, Document)>,
+    /// The tenants that list each namespace.
+    namespaces: HashMap<String, Vec<TenantName>>,
+    ignored_kinds: Vec<String>,
+    /// The position and description of each syntax error.
+    faults: Vec<(String, String)>,
+}
+
+/// The validated resources of all files.
+#[derive(Debug, Default)]
+pub(crate) struct Manifest {
+    pub resources: Vec<Resource>,
+    /// The position of each resource as `FILE:LINE`, by the text of its ID.
+    pub positions: HashMap<String, String>,
+}
+
+impl Documents {
+    pub(crate) fn parse(files: &[SourceFile]) -> Self {
+        let (mut documents, mut ignored_kinds, mut faults) = (Vec::new(), Vec::new(), Vec::new());
+        for SourceFile { name, text } in files {
+            let contents = document::parse(text);
+            faults.extend(contents.faults.into_iter().map(|(line, fault)| (format!("{name}:{line}"), fault)));
+            documents.extend(contents.documents.into_iter().map(|row| (format!("{name}:{}", row.line), row)));
+            ignored_kinds.extend(contents.ignored_kinds);
+        }
+        let mut namespaces: HashMap<String, Vec<TenantName>> = HashMap::new();
+        for (_, document) in &documents {
+            if let Spec::Tenant(spec) = &document.spec
+                && let Ok(tenant) = TenantName::new(spec.name.as_deref().unwrap_or(document.name.as_str()))
+            {
+                for namespace in BTreeSet::from_iter(&spec.namespaces) {
+                    namespaces.entry(namespace.clone()).or_default().push(tenant.clone());
+                }
+            }
+        }
+        Self { documents, namespaces, ignored_kinds, faults }
+    }
+
+    pub(crate) fn ignored_notice(&self) -> Option<String> {
+        let kinds = BTreeSet::from_iter(&self.ignored_kinds);
+        let documents = counted(self.ignored_kinds.len(), "document");
+        (!kinds.is_empty()).then(|| format!("ignored {documents} of other kinds: {}", listed(kinds)))
+    }
+
+    /// Returns the tenant that the files determine for a document, if any.
+    fn tenant_of(&self, document: &Document) -> Result<Option<TenantName>, Error> {
+        if let Some((namespace, tenants)) =
+            document.namespace.as_ref().and_then(|name| self.namespaces.get_key_value(name))
+            && document.spec.kind() != Kind::Tenant
+        {
+            return document.spec.select_tenant(namespace, tenants).map(Some);
+        }
+        let tenant = document.spec.tenant().map(TenantName::new).transpose();
+        tenant.map_err(|error| Error::Invalid(format!("spec.tenant: {error}")))
+    }
+
+    pub(crate) fn needs_default_tenant(&self) -> bool {
+        let is_needed = |document: &Document| {
+            document.spec.kind() != Kind::Tenant && self.tenant_of(document) == Ok(None)
+        };
+        self.documents.iter().any(|(_, document)| is_needed(document))
+    }
+
+    /// Validates all documents. Those whose tenant the files do not determine get `default_tenant`. Without one, they
+    /// get the placeholder `TENANT`, and the result serves only as a check.
+    pub(crate) fn resolve(&self, default_tenant: Option<&TenantName>) -> Result<Manifest, Failure> {
+        let default_tenant =
+            default_tenant.cloned().unwrap_or_else(|| TenantName::new("TENANT").unwrap_or_default());
+        let (mut manifest, mut problems) = (Manifest::default(), Problems::default());
+        for (position, fault) in &self.faults {
+            problems.add_invalid(position, fault);
+        }
+        for (position, document) in &self.documents {
+            let Document { name, spec, .. } = document;
+            let tenant =
+                self.tenant_of(document).map(|tenant| tenant.unwrap_or_else(|| default_tenant.clone()));
+            match tenant.and_then(|tenant| Resource::new(name, &tenant, spec.clone())) {
+                Ok(resource) => match manifest.positions.entry(resource.id().to_string()) {
+                    Entry::Occupied(first) => {
+                        let fault = format!(
+                            "{} is already declared at {}; remove one of them",
+                            first.key(),
+                            first.get()
+                        );
+                        problems.add_invalid(position, fault);
+                    }
+                    Entry::Vacant(entry) => {
+                        entry.insert(position.clone());
+                        manifest.resources.push(resource);
+                    }
+                },
+                Err(error) => problems.add(format!("{position}: {} {name}", spec.kind().as_str()), error),
+            }
+        }
+        problems.check(NOTHING_CHANGED)?;
+        if manifest.resources.is_empty() {
+            return Err(Failure::bad_input(format!(
+                "the files contain no Meridian resources; check --filename. In a directory, only .yaml and .yml files \
+                 are read\n{NOTHING_CHANGED}"
+            )));
+        }
+        Ok(manifest)
+    }
+}
+
+/// Builds a manifest from lines of the form `KIND METADATA; SPEC`, such as `Stream {name: a}; {partitions: 1}`.
+#[cfg(test)]
+pub(crate) fn test_manifest(lines: &[&str]) -> Result<Manifest, Failure> {
+    let document = |line: &&str| {
+        let (kind, rest) = line.split_once(' ').unwrap();
+        let (metadata, spec) = rest.split_once("; ").unwrap_or((rest, "{}"));
+        format!(
+            "apiVersion: meridian.dev/v1alpha1\nkind: Meridian{kind}\nmetadata: {metadata}\nspec: {spec}\n---\n"
+        )
+    };
+    let file = SourceFile { name: "a.yaml".to_owned(), text: lines.iter().map(document).collect() };
+    Documents::parse(&[file]).resolve(Some(&TenantName::default()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tenant_comes_from_the_namespace_the_spec_or_the_default() {
+        let manifest = test_manifest(&[
+            "Stream {name: a, namespace: web}",
+            "Stream {name: a, namespace: other}; {tenant: bank}",
+            "Stream {name: a}",
+            "Tenant {name: shop}; {namespaces: [web]}",
+        ]);
+        let ids: Vec<String> = manifest.unwrap().resources.iter().map(|row| row.id().to_string()).collect();
+        assert_eq!(ids, ["stream shop/a", "stream bank/a", "stream default/a", "tenant shop"]);
+    }
+
+    #[test]
+    fn reports_all_problems_with_their_positions() {
+        let failure = test_manifest(&[
+            "Tenant {name: shop}; {namespaces: [web]}",
+            "Stream {name: a, namespace: web}; {tenant: bank}",
+            "ServiceAccount {name: app}; {tenant: shop}",
+            "ServiceAccount {name: other}; {name: app, tenant: bank}",
+        ]);
+        let message = failure.unwrap_err().message;
+        assert!(
+            message.starts_with("a.yaml:7: MeridianStream a: namespace web may not use tenant"),
+            "{message}"
+        );
+        assert!(
+            message.contains("a.yaml:17: service account app is already declared at a.yaml:12"),
+            "{message}"
+        );
+        assert!(test_manifest(&[]).unwrap_err().message.contains("no Meridian resources"));
+    }
+}

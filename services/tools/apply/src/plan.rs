@@ -1,0 +1,218 @@
+//! The changes that make a cluster match the files: their order, their description and their execution.
+
+use std::collections::{BTreeMap, HashSet};
+use std::fmt::Write as _;
+
+use meridian_resources::{
+    Action, Change, Cluster, Error, FieldChange, Kind, ObjectId, Resource, concurrently,
+};
+use meridian_terminal::exit::Failure;
+use meridian_terminal::human::{escape_control_chars, format_count, pluralise};
+use meridian_terminal::output;
+use similar::TextDiff;
+
+use crate::failure::Problems;
+use crate::manifest::{Manifest, NOTHING_CHANGED};
+use crate::prune::is_protected;
+
+/// Steps that run one after the other. The changes within a step are independent.
+pub(crate) struct Plan {
+    changes: Vec<Vec<Change>>,
+    deletions: Vec<Vec<ObjectId>>,
+    unchanged: usize,
+}
+
+/// Groups items into steps of one kind, each after the steps that it depends on.
+fn in_dependency_order<T>(mut pending: Vec<(&Resource, T)>) -> Vec<Vec<T>> {
+    let mut steps = Vec::new();
+    while let Some(kind) = pending.iter().map(|(resource, _)| resource.id().kind).min() {
+        let ids: HashSet<ObjectId> = pending.iter().map(|(resource, _)| resource.id().clone()).collect();
+        let is_ready = |resource: &Resource| {
+            !resource.dependencies().iter().any(|id| id.kind == kind && ids.contains(id))
+        };
+        // Subjects can reference each other's earlier versions, and then have no order.
+        let has_cycle = !pending.iter().any(|(resource, _)| resource.id().kind == kind && is_ready(resource));
+        let step = pending
+            .extract_if(.., |(resource, _)| resource.id().kind == kind && (has_cycle || is_ready(resource)));
+        steps.push(step.map(|(_, item)| item).collect());
+    }
+    steps
+}
+
+impl Plan {
+    /// Compares the files with the cluster. Fails if any change is known to be impossible.
+    pub(crate) async fn new(
+        cluster: &Cluster,
+        manifest: &Manifest,
+        deletions: &[Resource],
+    ) -> Result<Self, Failure> {
+        let context = |id: &ObjectId| format!("{}: {id}", manifest.positions[&id.to_string()]);
+        let (mut changes, mut problems) = (Vec::new(), Problems::default());
+        // The first resource that needs each undeclared object.
+        let mut required: BTreeMap<ObjectId, &ObjectId> = BTreeMap::new();
+        for (resource, result) in manifest.resources.iter().zip(cluster.plan(&manifest.resources).await) {
+            match result {
+                Ok(None) => {}
+                Ok(Some(change)) => {
+                    for id in resource.dependencies() {
+                        if change.action == Action::Create
+                            && !manifest.positions.contains_key(&id.to_string())
+                        {
+                            required.entry(id).or_insert(resource.id());
+                        }
+                    }
+                    changes.push((resource, change));
+                }
+                Err(error) => problems.add(context(resource.id()), error),
+            }
+        }
+        for id in cluster.missing(required.keys().cloned().collect()).await {
+            let fault =
+                format!("{id} does not exist; correct its name, or add a {} for it", id.kind.as_str());
+            problems.add_invalid(context(required[&id]), fault);
+        }
+        for resource in deletions.iter().filter(|resource| is_protected(resource)) {
+            let fault = "cannot be pruned because it has deletion protection; declare it again, or turn that off first";
+            problems.add(resource.id(), Error::Conflict(fault.to_owned()));
+        }
+        problems.check(NOTHING_CHANGED)?;
+        let mut deletions =
+            in_dependency_order(deletions.iter().map(|row| (row, row.id().clone())).collect());
+        deletions.reverse();
+        let unchanged = manifest.resources.len() - changes.len();
+        Ok(Self { changes: in_dependency_order(changes), deletions, unchanged })
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.changes.is_empty() && self.deletions.is_empty()
+    }
+
+    /// Counts the changes, with the given words for creations, updates and deletions.
+    pub(crate) fn summary(&self, words: [&str; 3]) -> String {
+        let count = |action| self.changes.iter().flatten().filter(|change| change.action == action).count();
+        let counts = [count(Action::Create), count(Action::Update), self.deletions.iter().flatten().count()];
+        let parts = counts.into_iter().zip(words).chain([(self.unchanged, "unchanged")]);
+        parts
+            .map(|(count, word)| format!("{} {word}", format_count(count as u64)))
+            .collect::<Vec<_>>()
+            .join(", ")
+    }
+
+    /// Describes each deletion, and each change that can delete events.
+    pub(crate) fn destructive_changes(&self) -> Vec<String> {
+        let changes = self.changes.iter().flatten();
+        let updates = changes.filter_map(|change| Some(format!("{change} ({})", change.data_loss?)));
+        let lines = updates.chain(self.deletions.iter().flatten().map(describe_deletion));
+        lines.map(|line| escape_control_chars(&line)).collect()
+    }
+
+    /// Describes every change, field by field.
+    pub(crate) fn diff(&self) -> String {
+        let mut lines = Vec::new();
+        for change in self.changes.iter().flatten() {
+            let is_new = change.action == Action::Create;
+            lines.push(format!("{} {}", if is_new { "+ create" } else { "~ update" }, change.id));
+            // A grant's name has all its fields.
+            for field in change.fields.iter().filter(|_| change.id.kind != Kind::Grant) {
+                lines.extend(describe_field(field, is_new));
+            }
+            lines.extend(change.data_loss.map(|warning| format!("    warning: {warning}")));
+        }
+        lines.extend(self.deletions.iter().flatten().map(|id| format!("- {}", describe_deletion(id))));
+        lines.iter().fold(String::new(), |mut text, line| {
+            let _ = writeln!(text, "{}", escape_control_chars(&line.replace('\t', "    ")));
+            text
+        })
+    }
+
+    /// Applies the changes, and prints each. Stops after the first step in which one fails.
+    pub(crate) async fn execute(&self, cluster: &Cluster) -> Result<(), Failure> {
+        let mut applied = 0;
+        for step in &self.changes {
+            let results = concurrently(step.iter().map(|change| cluster.apply(change))).await;
+            let verb = |change: &Change| if change.action == Action::Create { "created" } else { "updated" };
+            report(step.iter().map(|change| (verb(change), &change.id)).zip(results), &mut applied)?;
+        }
+        for step in &self.deletions {
+            let results = concurrently(step.iter().map(|id| cluster.delete(id))).await;
+            report(step.iter().map(|id| ("deleted", id)).zip(results), &mut applied)?;
+        }
+        Ok(())
+    }
+}
+
+fn report<'a>(
+    results: impl Iterator<Item = ((&'static str, &'a ObjectId), Result<(), Error>)>,
+    applied: &mut u64,
+) -> Result<(), Failure> {
+    let mut problems = Problems::default();
+    for ((verb, id), result) in results {
+        match result {
+            Ok(()) => {
+                *applied += 1;
+                // A closed pipe must not end the command successfully with only some changes applied.
+                let _ = output::print_line(escape_control_chars(&format!("{verb} {id}")));
+            }
+            Err(error) => problems.add(id, error),
+        }
+    }
+    problems
+        .check(&format!("stopped after {}; fix the problem and apply again", pluralise(*applied, "change")))
+}
+
+fn describe_deletion(id: &ObjectId) -> String {
+    let contents = match id.kind {
+        Kind::Stream => ", with its events and groups",
+        Kind::Group => ", with its committed positions",
+        Kind::Schema => ", with all its versions",
+        Kind::ServiceAccount => ", with its API keys and grants",
+        Kind::Tenant | Kind::Grant => "",
+    };
+    format!("delete {id}{contents}")
+}
+
+fn describe_field(field: &FieldChange, is_new: bool) -> Vec<String> {
+    let FieldChange { path, old, new } = field;
+    if [old, new].into_iter().flatten().any(|value| value.contains('\n')) {
+        let [old, new] = [old, new].map(|value| value.as_deref().unwrap_or_default());
+        let diff = TextDiff::from_lines(old, new).unified_diff().missing_newline_hint(false).to_string();
+        let lines = diff.lines().filter(|line| !line.starts_with("@@")).map(|line| format!("      {line}"));
+        return std::iter::once(format!("    {path}:")).chain(lines).collect();
+    }
+    let [old, new] = [old, new].map(|value| value.as_deref().unwrap_or("(default)"));
+    vec![if is_new { format!("    {path}: {new}") } else { format!("    {path}: {old} -> {new}") }]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::manifest::test_manifest;
+
+    #[test]
+    fn orders_by_kind_and_by_references() {
+        let schema = |name: &str, uses: &str| {
+            format!(
+                "Schema {{name: {name}}}; {{format: json, text: x, references: [{{name: r, subject: {uses}, version: 1}}]}}"
+            )
+        };
+        let manifest = test_manifest(&[
+            "Group {name: g}; {stream: s}",
+            "Stream {name: dead}; {deadLettersOf: s}",
+            "Stream {name: s}",
+            &schema("a", "b"),
+            &schema("b", "elsewhere"),
+            &schema("cycle", "cycle"),
+            "Tenant {name: default}",
+        ]);
+        let resources = manifest.unwrap().resources;
+        let steps = in_dependency_order(resources.iter().map(|row| (row, row.id().name.as_str())).collect());
+        assert_eq!(steps, [["default"], ["b"], ["a"], ["cycle"], ["s"], ["dead"], ["s@g"]]);
+    }
+
+    #[test]
+    fn shows_multi_line_values_as_a_line_diff() {
+        let field =
+            FieldChange { path: "text".into(), old: Some("a\nb\n".into()), new: Some("a\nc\n".into()) };
+        assert_eq!(describe_field(&field, false), ["    text:", "       a", "      -b", "      +c"]);
+    }
+}

@@ -4,7 +4,6 @@ mod error;
 mod names;
 mod node_toml;
 mod pod;
-mod quantity;
 mod seed;
 mod services;
 #[cfg(test)]
@@ -16,10 +15,9 @@ use serde_json::json;
 pub use self::error::RenderError;
 use self::names::object;
 pub use self::names::{
-    client_url, endpoint, join_endpoint, join_secret_name, node_name, owned_metadata, owner_secret_name,
-    peer_url, retained_metadata, server_hosts, tls_secret_name,
+    KAFKA_PORT, client_url, endpoint, join_endpoint, join_secret_name, node_name, owned_metadata,
+    owner_secret_name, peer_url, retained_metadata, server_hosts, tls_secret_name,
 };
-pub use self::quantity::parse_bytes;
 pub use self::seed::{ClusterSeed, SeedNode};
 pub use self::services::{disruption_budget, services};
 use crate::region::crd::{MeridianRegion, NodeRecord, REVISION_ANNOTATION};

@@ -7,9 +7,9 @@ use super::names::{
     ADMIN_PORT, CLIENT_PORT, DATA_DIR, EXTERNAL_CLIENT_PORT, EXTERNAL_KAFKA_PORT, KAFKA_PORT, PEER_PORT,
     REGISTRY_PORT, TLS_DIR, client_url, external_host, internal_host, node_name, peer_url,
 };
-use super::quantity::parse_bytes;
 use super::seed::ClusterSeed;
 use crate::region::crd::MeridianRegion;
+use crate::region::quantity;
 
 /// A node does not start with a lower `limits.memory`.
 const MIN_MEMORY_BYTES: u64 = 256 << 20;
@@ -103,8 +103,8 @@ fn add_listeners(settings: &mut Table, region: &MeridianRegion, id: u32) {
 fn memory_limit(region: &MeridianRegion) -> Result<Option<u64>, RenderError> {
     let limits = region.spec.resources.as_ref().and_then(|resources| resources.limits.as_ref());
     let Some(limit) = limits.and_then(|limits| limits.get("memory")) else { return Ok(None) };
-    match parse_bytes(&limit.0) {
-        Some(bytes) if bytes >= MIN_MEMORY_BYTES => Ok(Some(bytes)),
+    match quantity::bytes(&limit.0) {
+        bytes if bytes >= MIN_MEMORY_BYTES => Ok(Some(bytes)),
         _ => Err(RenderError::InvalidMemoryLimit(limit.0.clone())),
     }
 }

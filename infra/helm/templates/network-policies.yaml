@@ -1,0 +1,51 @@
+{{- if .Values.networkPolicy.enabled }}
+{{- $policy := .Values.networkPolicy }}
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  {{- include "meridian.metadata" . | nindent 2 }}
+spec:
+  podSelector:
+    matchLabels:
+      {{- include "meridian.selector" . | nindent 6 }}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 8080}]
+      {{- with $policy.monitoringFrom }}
+      from: {{ toJson . }}
+      {{- end }}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: meridian-nodes
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    {{- include "meridian.labels" . | nindent 4 }}
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: meridian, app.kubernetes.io/managed-by: meridian-operator}
+  policyTypes: [Ingress]
+  ingress:
+    - ports: [{port: 7501}]
+      from:
+        - namespaceSelector: {}
+          podSelector:
+            matchLabels: {app.kubernetes.io/name: meridian, app.kubernetes.io/managed-by: meridian-operator}
+        {{- range $policy.peersFrom }}
+        - {{ toJson . }}
+        {{- end }}
+    - ports: [{port: 7401}, {port: 7402}, {port: 7601}]
+      from:
+        - podSelector:
+            matchLabels:
+              {{- include "meridian.selector" . | nindent 14 }}
+    - ports: [{port: 7401}, {port: 7402}, {port: 9092}, {port: 9094}, {port: 8081}]
+      {{- with $policy.clientsFrom }}
+      from: {{ toJson . }}
+      {{- end }}
+    - ports: [{port: 7601}]
+      {{- with $policy.monitoringFrom }}
+      from: {{ toJson . }}
+      {{- end }}
+{{- end }}

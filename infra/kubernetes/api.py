@@ -1,10 +1,9 @@
-"""A minimal client for the test cluster's API server. Polling with kubectl would take much of the machine's CPU time."""
+"""A minimal client for the API server. Polling with kubectl would take much of the machine's CPU time."""
 
 import http.client
 import json
 import os
 import ssl
-from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -66,10 +65,3 @@ def find(path: str) -> Object | None:
 
 def items(path: str) -> list[Object]:
     return list(request("GET", path)["items"])
-
-
-def watch(path: str, seconds: int) -> Iterator[Object]:
-    """Yields each object of a collection, and then each changed object, for some seconds."""
-    with _send("GET", f"{path}?watch=true&timeoutSeconds={seconds}") as response:
-        for line in response:
-            yield json.loads(line)["object"]

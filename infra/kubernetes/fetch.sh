@@ -4,7 +4,7 @@
 set -euo pipefail
 
 folder=$(realpath -m "${MERIDIAN_BUILD:-$HOME/.cache/meridian}/kubernetes")
-conda_packages=(kubernetes-{server,node,client}=1.34.3 kubernetes-helm=4.2.0 etcd=3.4.16 coredns=1.8.4 crun=1.27)
+conda_packages=(kubernetes-{server,node,client}"=1.34.3" kubernetes-helm=4.2.0 etcd=3.4.16 coredns=1.8.4 crun=1.27)
 # These packages are extracted, because installing containerd would start it on the host.
 debian_packages=(containerd containernetworking-plugins busybox-static)
 wanted="${conda_packages[*]} ${debian_packages[*]}"

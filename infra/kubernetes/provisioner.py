@@ -1,4 +1,4 @@
-"""Creates, expands and deletes the volumes of the test cluster's storage class. A volume is a folder, and its size is not enforced."""
+"""Creates, expands and deletes the test cluster's volumes. A volume is a folder, and its size is not enforced."""
 
 import shutil
 import time

@@ -82,6 +82,9 @@ BUILD_BINARY = Step(
     "cargo build --locked -p meridian-cli -p meridian-workspace-hack --bin meridian",
     needs=[BUILD_CONSOLE],
 )
+BUILD_OPERATOR = Step(
+    "build-operator", "cargo build --locked -p meridian-operator -p meridian-workspace-hack --bin meridian-operator"
+)
 
 
 def build_tests(packages: str) -> Step:
@@ -167,6 +170,10 @@ def browser(files: str) -> str:
     return f"infra/package/tools.sh chromium=chromium\n{npm('e2e')} -- {files}"
 
 
+def kubernetes(name: str, scenarios: str, *covers: str) -> Step:
+    return Step(name, f"infra/kubernetes/test.sh {scenarios}", covers, [BUILD_BINARY, BUILD_OPERATOR])
+
+
 SHORT_SUITES = [
     end_to_end("browser-short", browser("e2e/streams e2e/login")),
     end_to_end("package-short", "infra/package/test.sh hosts"),
@@ -175,6 +182,7 @@ SHORT_SUITES = [
     end_to_end("kafka-clients-short", "services/api/kafka/clients/test.sh go python node"),
     end_to_end("model-short", "chaos/model/test.sh", "chaos/model/*"),
     end_to_end("terraform", "terraform/provider/test.sh", "terraform/*", "services/sdk/go/*", "proto/*"),
+    kubernetes("kubernetes-short", "short"),
 ]
 
 DATA_PATH = ["services/log/*/src/*", "services/replication/*/src/*"]
@@ -198,6 +206,15 @@ SLOW_SUITES = [
     ),
     end_to_end("region", "terraform/modules/region/test.sh", "terraform/modules/region/*", "docs/operate/regions.md"),
     end_to_end("openstack", "terraform/modules/region-openstack/test.sh", "terraform/modules/region*"),
+    kubernetes(
+        "kubernetes",
+        "",
+        "services/operator/*",
+        "services/tools/resources/*",
+        "infra/helm/*",
+        "infra/kubernetes/*",
+        "docs/operate/kubernetes.md",
+    ),
     Step(
         "benches",
         f"if command -v go >/dev/null; then benches/peers/jetstream/fetch.sh; fi\n{NEXTEST} --locked -p {BENCHES}",

@@ -1,0 +1,76 @@
+"""Installs the operator with the Helm chart, and kills or measures its process."""
+
+import os
+import signal
+from pathlib import Path
+
+from . import api
+from .api import Object
+from .harness import NODE_IMAGE, collection, log, run
+
+NAMESPACE = "meridian-system"
+RELEASE = "meridian"
+CHART = "infra/helm"
+OPERATOR_IMAGE = "meridian-operator:0.3.0"
+NEWER_NODE_IMAGE = f"{NODE_IMAGE}-next"
+"""The same binary under another tag."""
+CTR = ("ctr", "--namespace", "k8s.io", "images")
+
+
+def import_images(folder: Path) -> None:
+    tags = {"meridian": [NODE_IMAGE, NEWER_NODE_IMAGE], "meridian-operator": [OPERATOR_IMAGE]}
+    for archive in folder.glob("*.image.tar"):
+        # The output starts with "unpacking docker.io/library/NAME:TAG".
+        image = run(*CTR, "import", str(archive)).split()[1]
+        prefix, _, name = image.split(":")[0].rpartition("/")
+        for tag in tags[name]:
+            if f"{prefix}/{tag}" != image:
+                run(*CTR, "tag", "--force", image, f"{prefix}/{tag}")
+
+
+def is_installed() -> bool:
+    return RELEASE in run("helm", "list", "--short", "--namespace", NAMESPACE).split()
+
+
+def install() -> None:
+    log("installing the chart")
+    run("helm", "install", RELEASE, CHART, "--namespace", NAMESPACE, "--create-namespace", "--wait")
+
+
+def uninstall() -> None:
+    log("uninstalling the chart")
+    run("helm", "uninstall", RELEASE, "--namespace", NAMESPACE, "--wait", "--cascade", "foreground")
+
+
+def reinstall() -> None:
+    uninstall()
+    # Helm leaves existing CRDs as they are.
+    run("kubectl", "apply", "--server-side", "--force-conflicts", "--filename", f"{CHART}/crds")
+    install()
+
+
+def pods() -> list[Object]:
+    return api.items(f"{collection('Pod', NAMESPACE)}?labelSelector=app.kubernetes.io/name=meridian-operator")
+
+
+def process_ids() -> list[int]:
+    """The operator's processes, which containerd lists by their container IDs."""
+    statuses = [status for pod in pods() for status in pod["status"].get("containerStatuses", [])]
+    containers = {status.get("containerID", "").removeprefix("containerd://") for status in statuses}
+    tasks = [line.split() for line in run("ctr", "--namespace", "k8s.io", "tasks", "list").splitlines()]
+    return [int(pid) for container, pid, state in tasks if container in containers and state == "RUNNING"]
+
+
+def kill() -> None:
+    """Sends SIGKILL, and replaces the pods, because the kubelet would delay each further restart for longer."""
+    log("killing the operator")
+    killed = pods()
+    for pid in process_ids():
+        os.kill(pid, signal.SIGKILL)
+    for pod in killed:
+        api.request("DELETE", f"{collection('Pod', NAMESPACE)}/{pod['metadata']['name']}")
+
+
+def cpu_seconds() -> float:
+    fields = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in process_ids()]
+    return sum(int(stat[11]) + int(stat[12]) for stat in fields) / os.sysconf("SC_CLK_TCK")

@@ -1,0 +1,180 @@
+"""Changes and failures of regions under load. No publisher may see an error, and no event may be lost."""
+
+import time
+
+from .. import installation
+from ..harness import NODE_IMAGE, Namespace, check, condition, is_ready, log, scenario, wait
+from ..installation import NEWER_NODE_IMAGE
+from ..load import Load
+from ..region import Region
+
+CLAIM = "PersistentVolumeClaim"
+IDLE_SECONDS = 60
+
+
+def images(region: Region) -> list[str]:
+    return sorted(pod["spec"]["containers"][0]["image"] for pod in region.objects("Pod").values())
+
+
+def roll(region: Region, **spec: object) -> None:
+    """Checks that a change replaces every pod, one at a time, and keeps the volumes."""
+    pods, claims = region.uids("Pod"), region.uids(CLAIM)
+    region.patch(**spec)
+    region.wait_ready(min_pods=len(pods) - 1)
+    check(not pods & region.uids("Pod"), "the region is ready, but not every pod was replaced")
+    check(claims == region.uids(CLAIM), "the rolling change replaced a volume")
+
+
+def delete_pod(region: Region) -> None:
+    claims = region.uids(CLAIM)
+    region.namespace.delete("Pod", f"{region.name}-1")
+    region.wait_ready(min_pods=2)
+    check(claims == region.uids(CLAIM), "a volume was replaced together with its pod")
+
+
+def wait_until_deleted(region: Region, *kinds: str) -> None:
+    wait(f"region {region.name} has no {' or '.join(kinds)}", lambda: not any(map(region.objects, kinds)))
+
+
+@scenario
+def short(namespace: Namespace) -> None:
+    region = Region(namespace, deletionPolicy="Delete")
+    load = Load(region)
+    delete_pod(region)
+    roll(region, image=NEWER_NODE_IMAGE)
+    load.finish()
+    region.check_members()
+    region.delete()
+    wait_until_deleted(region, "Pod", CLAIM, "Secret", "ConfigMap", "Service")
+
+
+@scenario
+def second_region(namespace: Namespace) -> None:
+    eu = Region(namespace)
+    load = Load(eu)
+    us = Region(namespace, "us", join={"secretName": "eu-join"}, deletionPolicy="Delete")
+    us.wait_ready()
+    us.check_members()
+    check(not eu.node_ids() & us.node_ids(), "two regions share a node ID")
+    roll(us, image=NEWER_NODE_IMAGE)
+    load.finish(us)
+
+    load.start()
+    us.delete()
+    wait_until_deleted(us, "Pod", CLAIM)
+    active = [region["name"] for region in eu.query("region", "list") if region["state"] != "removed"]
+    check(active == ["eu"], f"the cluster still has the regions {active}")
+    load.finish()
+
+
+@scenario
+def scale(namespace: Namespace) -> None:
+    region = Region(namespace, deletionPolicy="Delete")
+    load = Load(region)
+    used = region.node_ids()
+    # The last step shows that the IDs of removed nodes are not used again.
+    for nodes in (5, 3, 4):
+        before = region.node_ids()
+        region.patch(nodes=nodes)
+        region.wait_ready(min_pods=3)
+        region.check_members()
+        check(not (region.node_ids() - before) & used, f"a node ID was used again: {region.node_ids()}")
+        used |= region.node_ids()
+    load.finish()
+
+
+@scenario
+def lost_volume(namespace: Namespace) -> None:
+    region = Region(namespace, deletionPolicy="Delete")
+    load = Load(region)
+    delete_pod(region)
+    # A claim is protected for as long as a pod uses it.
+    namespace.delete(CLAIM, "eu-1", wait_until_gone=False)
+    if namespace.find("Pod", "eu-1"):
+        namespace.delete("Pod", "eu-1", wait_until_gone=False)
+    region.wait_ready(min_pods=2, done=lambda: 1 not in region.node_ids())
+    region.check_members()
+    load.finish()
+
+
+@scenario
+def grow_disks(namespace: Namespace) -> None:
+    region = Region(namespace)
+    load = Load(region)
+    claims = region.uids(CLAIM)
+    region.patch(storage={"size": "20Gi"})
+    region.wait_ready(min_pods=2)
+    sizes = [claim["status"]["capacity"]["storage"] for claim in region.objects(CLAIM).values()]
+    check(sizes == ["20Gi"] * 3 and claims == region.uids(CLAIM), f"the volumes have the sizes {sizes}")
+    load.finish()
+
+
+@scenario
+def upgrade(namespace: Namespace) -> None:
+    region = Region(namespace)
+    load = Load(region)
+    load.stop()
+    # A new publisher keeps the cluster's start out of the figure.
+    load.start()
+    roll(region, image=NEWER_NODE_IMAGE)
+    log(f"FIGURE: longest wait for an acknowledgement during a rolling restart: {load.stop():.0f} ms")
+    load.verify()
+
+    before = installation.cpu_seconds()
+    time.sleep(IDLE_SECONDS)
+    log(f"FIGURE: idle operator: {(installation.cpu_seconds() - before) / IDLE_SECONDS:.2%} of one core")
+
+
+@scenario
+def bad_change(namespace: Namespace) -> None:
+    region = Region(namespace)
+    load = Load(region)
+    changes: list[tuple[dict[str, object], str]] = [
+        ({"image": f"{NODE_IMAGE}-missing"}, "ErrImageNeverPull"),
+        ({"image": "busybox:local"}, "CrashLoopBackOff"),
+        ({"config": "[no_such_section]\nkey = 1\n"}, "no_such_section"),
+    ]
+    for change, cause in changes:
+        pods = region.uids("Pod")
+        region.patch(**change)
+        region.wait_not_ready(cause)
+        check(is_ready(namespace.get("MeridianStream", "orders")), "the stream is no longer ready")
+        check(condition(region.get(), "Available").get("status") == "True", "the region is no longer available")
+        region.patch(image=NODE_IMAGE, config=None)
+        region.wait_ready(min_pods=2)
+        check(len(pods - region.uids("Pod")) <= 1, f"{change} reached more than one node")
+    region.check_members()
+    load.finish()
+
+
+@scenario
+def operator_killed(namespace: Namespace) -> None:
+    region = Region(namespace)
+    load = Load(region)
+    claims = region.uids(CLAIM)
+    steps: set[str] = set()
+
+    def kill_at_each_new_step() -> bool:
+        pods = region.objects("Pod").values()
+        step = str(sorted((pod["metadata"]["uid"], is_ready(pod)) for pod in pods))
+        if step not in steps and installation.process_ids():
+            steps.add(step)
+            installation.kill()
+        return images(region) == [NEWER_NODE_IMAGE] * 3
+
+    region.patch(image=NEWER_NODE_IMAGE)
+    region.wait_ready(min_pods=2, done=kill_at_each_new_step, timeout=900)
+    check(len(steps) > 3, f"the operator was killed only {len(steps)} times")
+    check(claims == region.uids(CLAIM), "the upgrade replaced a volume")
+    region.check_members()
+    load.finish()
+
+
+@scenario
+def delete_everything(namespace: Namespace) -> None:
+    eu = Region(namespace)
+    Load(eu)
+    Region(namespace, "us", nodes=1, replicationFactor=1, join={"secretName": "eu-join"}).wait_ready()
+    namespace.remove()
+    installation.uninstall()
+    check(not installation.pods(), "the operator still runs")

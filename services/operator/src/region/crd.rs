@@ -14,6 +14,10 @@ use serde::{Deserialize, Serialize};
 pub const REGION_LABEL: &str = "meridian.dev/region";
 /// Label with the ID of the node that an object belongs to.
 pub const NODE_ID_LABEL: &str = "meridian.dev/node-id";
+/// Annotation that lists the IDs of lost nodes, and allows a region restore that replaces them.
+pub const ACCEPT_DATA_LOSS_ANNOTATION: &str = "meridian.dev/accept-data-loss";
+/// Annotation that lets a deletion finish without removing the region from its cluster.
+pub const SKIP_REMOVAL_ANNOTATION: &str = "meridian.dev/skip-region-removal";
 /// Name of the init container whose termination message is the report of `meridian format`.
 pub const FORMAT_CONTAINER: &str = "format";
 
@@ -168,10 +172,6 @@ pub struct PodOptions {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
-#[schemars(extend("x-kubernetes-validations" = [{
-    "rule": "(has(self.external) && self.external.peers ? self.external.domain : '') == (has(oldSelf.external) && oldSelf.external.peers ? oldSelf.external.domain : '')",
-    "message": "external.peers cannot be changed, nor external.domain while peers is true: nodes keep their peer addresses"
-}]))]
 pub struct Listeners {
     /// Enables the Kafka listener.
     #[serde(default)]
@@ -293,6 +293,9 @@ pub struct RegionStatus {
     /// The cluster's feature level, when it was last reachable.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feature_level: Option<u32>,
+    /// A copy of the ConfigMap `NAME-state`, from which the operator restores it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state_backup: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -308,6 +311,16 @@ pub struct NodeRecord {
     /// ID of the lost node that this node replaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<u32>,
+    /// The peer and client addresses that the operator registered in the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub addresses: Option<String>,
+}
+
+impl NodeRecord {
+    /// Creates the record of a node that has only an ID.
+    pub fn pending(id: u32, zone: Option<String>) -> Self {
+        Self { id, state: NodeState::Pending, disk: None, zone, replaces: None, addresses: None }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

@@ -119,7 +119,7 @@ def service_accounts(namespace: Namespace) -> None:
     shop.wait_ready(ACCOUNT, "checkout")
     first = stored_key_id(shop, "checkout")
     check("kafka.properties" in shop.secret("checkout"), "the Secret has no Kafka settings")
-    manual = region.query("api-key", "create", "service:checkout")["id"]
+    manual = region.meridian("api-key", "create", "service:checkout").split("_")[1]
 
     shop.create(STREAM, "orders", {})
     shop.create(GRANT, "reads", {"serviceAccount": "checkout", "role": "consumer", "stream": "orders"})

@@ -19,9 +19,8 @@ def print_diagnostics(namespace: str) -> None:
         subprocess.run(["kubectl", "--namespace", namespace, *arguments], stderr=subprocess.STDOUT)
 
     kubectl("get", "pods,persistentvolumeclaims")
-    if namespace != installation.NAMESPACE:
-        kubectl("get", "meridianregions", "-o", "jsonpath={range .items[*]}{.metadata.name}: {.status}{'\\n'}{end}")
-        kubectl("get", "meridian", "-o", "wide", "--chunk-size", "0")
+    kubectl("get", "meridianregions", "-o", "jsonpath={range .items[*]}{.metadata.name}: {.status}{'\\n'}{end}")
+    kubectl("get", "meridian", "-o", "wide")
     kubectl("events", "--types", "Warning")
     for pod in api.items(collection("Pod", namespace)):
         name = pod["metadata"]["name"]

@@ -5,7 +5,9 @@ import json
 import secrets
 import subprocess
 import time
+import tomllib
 from collections.abc import Callable
+from pathlib import Path
 from typing import TypeVar
 
 from . import api
@@ -14,7 +16,8 @@ from .api import Object
 T = TypeVar("T")
 
 API_VERSION = "meridian.dev/v1alpha1"
-NODE_IMAGE = "meridian:0.3.0"
+VERSION = tomllib.loads(Path("Cargo.toml").read_text())["workspace"]["package"]["version"]
+NODE_IMAGE = f"meridian:{VERSION}"
 SECRET_MOUNT_PATH = "/var/run/secrets/meridian"
 WAIT_TIMEOUT_SECONDS = 300
 POLL_INTERVAL_SECONDS = 0.3
@@ -99,8 +102,8 @@ class Namespace:
 
     created: list["Namespace"] = []
 
-    def __init__(self, prefix: str) -> None:
-        self.name = f"{prefix}-{secrets.token_hex(2)}"
+    def __init__(self, name: str, random_suffix: bool = True) -> None:
+        self.name = f"{name}-{secrets.token_hex(2)}" if random_suffix else name
         self.tenants: set[str] = set()
         labels = {"pod-security.kubernetes.io/enforce": "restricted"}
         api.request("POST", collection("Namespace"), {"metadata": {"name": self.name, "labels": labels}})

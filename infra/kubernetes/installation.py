@@ -6,12 +6,12 @@ from pathlib import Path
 
 from . import api
 from .api import Object
-from .harness import NODE_IMAGE, collection, log, run
+from .harness import NODE_IMAGE, VERSION, check, collection, log, run
 
-NAMESPACE = "meridian-system"
+NAMESPACE = "meridian"
 RELEASE = "meridian"
 CHART = "infra/helm"
-OPERATOR_IMAGE = "meridian-operator:0.3.0"
+OPERATOR_IMAGE = f"meridian-operator:{VERSION}"
 NEWER_NODE_IMAGE = f"{NODE_IMAGE}-next"
 """The same binary under another tag."""
 CTR = ("ctr", "--namespace", "k8s.io", "images")
@@ -34,6 +34,9 @@ def is_installed() -> bool:
 
 def install() -> None:
     log("installing the chart")
+    chart = Path(CHART, "Chart.yaml")
+    check(f"appVersion: {VERSION}\n" in chart.read_text(), f"{chart} is out of date: set appVersion to {VERSION}")
+    run("helm", "lint", "--strict", CHART)
     run("helm", "install", RELEASE, CHART, "--namespace", NAMESPACE, "--create-namespace", "--wait")
 
 

@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 pub const REGION_LABEL: &str = "meridian.dev/region";
 /// Label with the ID of the node that an object belongs to.
 pub const NODE_ID_LABEL: &str = "meridian.dev/node-id";
+/// Pod annotation with a hash of everything that takes effect only in a new pod.
+pub const REVISION_ANNOTATION: &str = "meridian.dev/revision";
 /// Annotation that lists the IDs of lost nodes, and allows a region restore that replaces them.
 pub const ACCEPT_DATA_LOSS_ANNOTATION: &str = "meridian.dev/accept-data-loss";
 /// Annotation that lets a deletion finish without removing the region from its cluster.
@@ -32,6 +34,8 @@ pub const FORMAT_CONTAINER: &str = "format";
     shortname = "mregion",
     category = "meridian",
     doc = "One region of a Meridian cluster: its nodes, disks and certificates.",
+    validation = kube::core::Rule::new("self.metadata.name.size() <= 40 && self.metadata.name.matches('^[a-z]([a-z0-9-]*[a-z0-9])?$')")
+        .message("the name must have at most 40 of the characters a-z, 0-9 and '-', and start with a letter"),
     scale(spec_replicas_path = ".spec.nodes", status_replicas_path = ".status.readyNodes"),
     printcolumn(name = "Nodes", type_ = "integer", json_path = ".spec.nodes"),
     printcolumn(name = "Healthy", type_ = "integer", json_path = ".status.readyNodes"),
@@ -172,6 +176,10 @@ pub struct PodOptions {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
+#[schemars(extend("x-kubernetes-validations" = [{
+    "rule": "(has(self.external) && self.external.peers ? self.external.domain : '') == (has(oldSelf.external) && oldSelf.external.peers ? oldSelf.external.domain : '')",
+    "message": "external.peers cannot be changed, nor external.domain while peers is true: nodes keep their peer addresses"
+}]))]
 pub struct Listeners {
     /// Enables the Kafka listener.
     #[serde(default)]
@@ -197,7 +205,7 @@ pub struct ExternalListener {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
     /// Other nodes also connect through the external names. Regions in different Kubernetes clusters need
-    /// this.
+    /// this. It cannot be changed.
     #[serde(default)]
     pub peers: bool,
 }
@@ -311,15 +319,12 @@ pub struct NodeRecord {
     /// ID of the lost node that this node replaces.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<u32>,
-    /// The peer and client addresses that the operator registered in the cluster.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub addresses: Option<String>,
 }
 
 impl NodeRecord {
     /// Creates the record of a node that has only an ID.
     pub fn pending(id: u32, zone: Option<String>) -> Self {
-        Self { id, state: NodeState::Pending, disk: None, zone, replaces: None, addresses: None }
+        Self { id, state: NodeState::Pending, disk: None, zone, replaces: None }
     }
 }
 

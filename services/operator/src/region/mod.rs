@@ -1,0 +1,25 @@
+//! The `MeridianRegion` controller. See docs/internals/operator.md.
+
+pub mod certificates;
+mod cluster;
+mod connect;
+mod controller;
+pub mod crd;
+pub mod credentials;
+mod execute;
+mod objects;
+mod observation;
+mod plan;
+mod quantity;
+mod reconcile;
+mod release;
+pub mod render;
+pub mod secrets;
+mod state;
+mod status;
+mod step_error;
+mod store;
+mod support;
+
+pub use connect::{ConnectError, client_for};
+pub use controller::run;

@@ -1,0 +1,227 @@
+//! Reads a region's pods and volume claims, and summarises them for the planner.
+//!
+//! The objects always come from the API server, because a cached pod could look healthy after it was deleted.
+
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::{
+    ContainerStateTerminated, ContainerStatus, PersistentVolumeClaim, Pod, PodStatus,
+};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
+use k8s_openapi::jiff::Timestamp;
+use kube::api::{ListParams, Patch, PatchParams};
+use kube::{Api, Resource, ResourceExt as _};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::crd::{FORMAT_CONTAINER, MeridianRegion, NODE_ID_LABEL, REGION_LABEL, REVISION_ANNOTATION};
+use super::observation::{ClaimView, PodView};
+use super::quantity;
+use crate::context::OPERATOR_NAME;
+
+/// Pod annotation with the zone that the pod is pinned to.
+pub const ZONE_ANNOTATION: &str = "meridian.dev/zone";
+/// Pod annotation with a Unix time. A change makes the kubelet refresh the pod's files at once.
+pub const REFRESHED_ANNOTATION: &str = "meridian.dev/refreshed-at";
+const REFRESH_INTERVAL_SECONDS: i64 = 3;
+/// A new pod or claim may wait this long for a volume before that counts as a problem.
+const PROVISIONING_SECONDS: i64 = 10;
+const MAX_DETAIL_BYTES: usize = 600;
+
+/// The pods and claims of a region, by node ID.
+pub struct Objects {
+    pub pods: BTreeMap<u32, Pod>,
+    pub claims: BTreeMap<u32, PersistentVolumeClaim>,
+}
+
+/// Returns the API for objects in the region's namespace.
+pub fn api<K>(client: &kube::Client, region: &MeridianRegion) -> Api<K>
+where
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>,
+{
+    Api::namespaced(client.clone(), &region.namespace().unwrap_or_default())
+}
+
+/// Selects the objects that the operator created for `region`.
+pub fn selector(region: &MeridianRegion) -> ListParams {
+    let name = region.name_any();
+    ListParams::default().labels(&format!(
+        "{REGION_LABEL}={name},app.kubernetes.io/name=meridian,app.kubernetes.io/managed-by={OPERATOR_NAME}"
+    ))
+}
+
+/// Creates or updates an object with server-side apply.
+pub async fn apply<K>(api: &Api<K>, object: &K) -> kube::Result<()>
+where
+    K: Resource + Clone + Debug + Serialize + DeserializeOwned,
+{
+    let params = PatchParams::apply(OPERATOR_NAME).force();
+    Box::pin(api.patch(&object.name_any(), &params, &Patch::Apply(object))).await.map(drop)
+}
+
+fn by_node_id<K: Resource>(objects: Vec<K>) -> BTreeMap<u32, K> {
+    let id_of = |object: &K| object.labels().get(NODE_ID_LABEL)?.parse::<u32>().ok();
+    objects.into_iter().filter_map(|object| Some((id_of(&object)?, object))).collect()
+}
+
+impl Objects {
+    pub async fn read(client: &kube::Client, region: &MeridianRegion) -> kube::Result<Self> {
+        let params = selector(region);
+        let (pods, claims) = (api::<Pod>(client, region), api::<PersistentVolumeClaim>(client, region));
+        let (pods, claims) =
+            futures::try_join!(Box::pin(pods.list(&params)), Box::pin(claims.list(&params)))?;
+        Ok(Self { pods: by_node_id(pods.items), claims: by_node_id(claims.items) })
+    }
+
+    pub async fn claim_views(
+        &self,
+        client: &kube::Client,
+        now: Timestamp,
+    ) -> kube::Result<BTreeMap<u32, ClaimView>> {
+        let mut views = BTreeMap::new();
+        for (id, claim) in &self.claims {
+            let mut view = claim_view(claim);
+            if !view.is_bound && !view.is_lost && !view.is_terminating {
+                let age = claim.creation_timestamp().map_or(0, |time| now.as_second() - time.0.as_second());
+                view.problem = storage_class_problem(client, view.storage_class.as_deref(), age).await?;
+            }
+            views.insert(*id, view);
+        }
+        Ok(views)
+    }
+}
+
+async fn storage_class_problem(
+    client: &kube::Client,
+    class: Option<&str>,
+    age_seconds: i64,
+) -> kube::Result<Option<String>> {
+    let Some(class) = class.filter(|class| !class.is_empty()) else {
+        let problem = "there is no default storage class; set spec.storage.storageClassName";
+        return Ok((age_seconds >= PROVISIONING_SECONDS).then(|| problem.to_owned()));
+    };
+    let classes: Api<StorageClass> = Api::all(client.clone());
+    let is_missing = Box::pin(classes.get_opt(class)).await?.is_none();
+    Ok(is_missing.then(|| {
+        format!("storage class {class:?} does not exist; create it, or correct spec.storage.storageClassName")
+    }))
+}
+
+pub fn claim_view(claim: &PersistentVolumeClaim) -> ClaimView {
+    let bytes = |resources: Option<&BTreeMap<String, Quantity>>| {
+        resources.and_then(|resources| resources.get("storage")).map_or(0, |size| quantity::bytes(&size.0))
+    };
+    let (spec, status) = (claim.spec.as_ref(), claim.status.as_ref());
+    let phase = status.and_then(|status| status.phase.as_deref());
+    ClaimView {
+        is_bound: phase == Some("Bound"),
+        is_terminating: claim.metadata.deletion_timestamp.is_some(),
+        is_lost: phase == Some("Lost"),
+        storage_class: spec.and_then(|spec| spec.storage_class_name.clone()),
+        requested_bytes: bytes(spec.and_then(|spec| spec.resources.as_ref()?.requests.as_ref())),
+        capacity_bytes: bytes(status.and_then(|status| status.capacity.as_ref())),
+        problem: None,
+    }
+}
+
+/// `revision` is the one that the spec gives the pod.
+pub fn pod_view(pod: &Pod, revision: Option<&str>, now: Timestamp) -> PodView {
+    let no_status = PodStatus::default();
+    let status = pod.status.as_ref().unwrap_or(&no_status);
+    let annotation = |name: &str| pod.annotations().get(name).map(String::as_str);
+    let condition = |name: &str| status.conditions.iter().flatten().find(|condition| condition.type_ == name);
+    let containers = || status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+    let age = pod.creation_timestamp().map_or(0, |time| now.as_second() - time.0.as_second());
+    let scheduling_problem = condition("PodScheduled")
+        .filter(|condition| condition.status == "False" && age >= PROVISIONING_SECONDS)
+        .map(|condition| {
+            format!("the pod cannot be scheduled: {}", condition.message.as_deref().unwrap_or_default())
+        });
+    let refreshed_at = annotation(REFRESHED_ANNOTATION).and_then(|time| time.parse::<i64>().ok());
+    let is_running =
+        |container: &ContainerStatus| container.state.as_ref().is_some_and(|state| state.running.is_some());
+    PodView {
+        is_current: revision.is_some() && annotation(REVISION_ANNOTATION) == revision,
+        is_running: status.container_statuses.iter().flatten().any(is_running),
+        is_ready: condition("Ready").is_some_and(|condition| condition.status == "True"),
+        is_terminating: pod.metadata.deletion_timestamp.is_some(),
+        has_ended: matches!(status.phase.as_deref(), Some("Failed" | "Succeeded")),
+        disk: containers().find(|container| container.name == FORMAT_CONTAINER).and_then(reported_disk),
+        zone: annotation(ZONE_ANNOTATION).map(str::to_owned),
+        is_refreshing: refreshed_at
+            .is_some_and(|time| (now.as_second() - time).abs() < REFRESH_INTERVAL_SECONDS),
+        problem: scheduling_problem.or_else(|| containers().find_map(container_problem)),
+    }
+}
+
+fn reported_disk(container: &ContainerStatus) -> Option<String> {
+    let exit = container.state.as_ref()?.terminated.as_ref().filter(|exit| exit.exit_code == 0)?;
+    let report: serde_json::Value = serde_json::from_str(exit.message.as_deref()?).ok()?;
+    report["disk"].as_str().map(str::to_owned)
+}
+
+fn container_problem(container: &ContainerStatus) -> Option<String> {
+    let state = container.state.as_ref()?;
+    if let Some(exit) = &state.terminated {
+        return (exit.exit_code != 0).then(|| describe_exit(&container.name, exit));
+    }
+    let waiting = state.waiting.as_ref()?;
+    let last_exit = container.last_state.as_ref().and_then(|state| state.terminated.as_ref());
+    match (waiting.reason.as_deref()?, last_exit) {
+        ("ContainerCreating" | "PodInitializing", _) => None,
+        ("CrashLoopBackOff", Some(exit)) => Some(describe_exit(&container.name, exit)),
+        (reason, _) => Some(format!("{reason}: {}", waiting.message.as_deref().unwrap_or_default())),
+    }
+}
+
+/// The termination message is the end of the container's log. A node's fatal error starts with `meridian: `.
+fn describe_exit(container: &str, exit: &ContainerStateTerminated) -> String {
+    let log = exit.message.as_deref().unwrap_or_default().trim();
+    let last_line = || log.lines().last().or(exit.reason.as_deref()).unwrap_or_default();
+    let detail = match log.rfind("meridian: ") {
+        _ if exit.reason.as_deref() == Some("OOMKilled") => "out of memory",
+        Some(start) => &log[start..],
+        None => last_line(),
+    };
+    let detail = detail[..detail.floor_char_boundary(MAX_DETAIL_BYTES)].replace(char::is_control, " ");
+    format!("container {container} exited with code {}: {detail}", exit.exit_code)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn view(format_state: Value, last_state: Value) -> PodView {
+        let container = json!({"name": FORMAT_CONTAINER, "state": format_state, "lastState": last_state});
+        let pod = json!({"metadata": {}, "status": {"initContainerStatuses": [container]}});
+        pod_view(&serde_json::from_value(pod).unwrap(), None, Timestamp::UNIX_EPOCH)
+    }
+
+    #[test]
+    fn reads_the_disk_from_the_format_report() {
+        let report = r#"{"cluster":"c","disk":"d","node":1}"#;
+        let formatted = view(json!({"terminated": {"exitCode": 0, "message": report}}), json!({}));
+        assert_eq!((formatted.disk.as_deref(), formatted.problem), (Some("d"), None));
+    }
+
+    #[test]
+    fn names_the_cause_of_a_failing_container() {
+        let exit =
+            json!({"terminated": {"exitCode": 2, "message": "starting\nmeridian: node.toml: bad\nkey\n"}});
+        let problem = view(json!({"waiting": {"reason": "CrashLoopBackOff"}}), exit).problem;
+        assert_eq!(
+            problem.as_deref(),
+            Some("container format exited with code 2: meridian: node.toml: bad key")
+        );
+
+        let problem =
+            view(json!({"waiting": {"reason": "ErrImagePull", "message": "not found"}}), json!({})).problem;
+        assert_eq!(problem.as_deref(), Some("ErrImagePull: not found"));
+        assert_eq!(view(json!({"waiting": {"reason": "PodInitializing"}}), json!({})).problem, None);
+    }
+}

@@ -1,0 +1,67 @@
+//! Spreads replicas evenly after nodes were added. The cluster does not do that by itself.
+//!
+//! At other times the replicas stay where they are, so that moves made by hand are not undone.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::input::Input;
+use super::step::{Plan, ReplicaMove, Step};
+use crate::region::observation::{PlacementView, ShardView};
+use crate::region::state::RegionState;
+
+/// Maximum number of replicas that are copied at a time.
+const MAX_MOVES: usize = 16;
+
+pub fn rebalance(input: Input<'_>) -> Option<Plan> {
+    let Input { state, observed, .. } = input;
+    let placement = observed.placement.as_ref().filter(|_| observed.deletion.is_none())?;
+    let replicas = placement.replication_factor as usize;
+    let unsettled =
+        placement.shards.iter().filter(|shard| shard.is_changing || shard.members.len() != replicas).count();
+    if unsettled > 0 {
+        return Some(Plan::wait(
+            "Rebalancing",
+            format!("waiting for the replicas of {unsettled} shards to move"),
+        ));
+    }
+    if !state.needs_rebalance || !input.has_stable_membership() || input.unhealthy_member(None).is_some() {
+        return None;
+    }
+    let moves = choose_moves(state, placement);
+    if moves.is_empty() {
+        return Some(Plan::save_quietly(state.with(|state| state.needs_rebalance = false)));
+    }
+    let message = format!("moving {} replicas to the nodes that have the fewest", moves.len());
+    Some(Plan::execute(Step::MoveReplicas(moves), "Rebalancing", message))
+}
+
+/// Chooses at most one move per shard. No move reduces the number of zones that a shard is stored in.
+fn choose_moves(state: &RegionState, placement: &PlacementView) -> Vec<ReplicaMove> {
+    let nodes = state.nodes.iter().map(|node| node.id).filter(|id| !placement.draining.contains(id));
+    let mut loads: BTreeMap<u32, usize> = nodes.map(|id| (id, placement.replicas_on(id))).collect();
+    let zone = |id: u32| state.node(id).and_then(|node| node.zone.as_deref());
+    let keeps_zones = |shard: &ShardView, from: u32, to: u32| {
+        let before: BTreeSet<_> = shard.members.iter().map(|id| zone(*id)).collect();
+        let after: BTreeSet<_> =
+            shard.members.iter().map(|id| zone(if *id == from { to } else { *id })).collect();
+        after.len() >= before.len()
+    };
+    let mut moves = Vec::new();
+    for shard in &placement.shards {
+        let sources = loads.iter().filter(|(id, _)| shard.members.contains(*id));
+        let targets = loads.iter().filter(|(id, _)| !shard.members.contains(*id));
+        let best = sources
+            .flat_map(|source| targets.clone().map(move |target| (source, target)))
+            .map(|((from, from_load), (to, to_load))| (from_load.saturating_sub(*to_load), *from, *to))
+            .filter(|(difference, from, to)| *difference > 1 && keeps_zones(shard, *from, *to))
+            .max();
+        let Some((_, from, to)) = best else { continue };
+        loads.entry(from).and_modify(|load| *load -= 1);
+        loads.entry(to).and_modify(|load| *load += 1);
+        moves.push(ReplicaMove { shard: shard.key, from, to });
+        if moves.len() == MAX_MOVES {
+            break;
+        }
+    }
+    moves
+}

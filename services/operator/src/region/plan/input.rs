@@ -1,0 +1,69 @@
+//! The planner's input, and the questions that several stages ask of it.
+
+use std::collections::BTreeSet;
+
+use crate::region::crd::{NodeRecord, NodeState, RegionSpec};
+use crate::region::observation::{CatalogRegion, Observation};
+use crate::region::state::RegionState;
+
+#[derive(Clone, Copy)]
+pub struct Input<'a> {
+    pub spec: &'a RegionSpec,
+    pub state: &'a RegionState,
+    pub observed: &'a Observation,
+}
+
+impl<'a> Input<'a> {
+    /// Returns this region's row in the catalog.
+    pub fn own_region(self) -> Option<&'a CatalogRegion> {
+        self.observed.catalog.as_ref()?.regions.get(&self.state.region_name)
+    }
+
+    /// Whether the catalog lists the node with its recorded disk. `None` if no node responded.
+    pub fn is_registered(self, node: &NodeRecord) -> Option<bool> {
+        let row = self.observed.catalog.as_ref()?.nodes.get(&node.id);
+        Some(row.is_some_and(|row| Some(&row.disk) == node.disk.as_ref()))
+    }
+
+    /// Whether the disk that the node formatted is gone, or was exchanged for another.
+    pub fn has_lost_disk(self, node: &NodeRecord) -> bool {
+        let Some(disk) = &node.disk else { return false };
+        let pod = self.observed.pods.get(&node.id);
+        let has_other_disk = pod.and_then(|pod| pod.disk.as_ref()).is_some_and(|reported| reported != disk);
+        let claim = self.observed.claims.get(&node.id);
+        let is_claim_gone =
+            claim.is_none_or(|claim| claim.is_lost || (claim.is_terminating && pod.is_none()));
+        has_other_disk || (is_claim_gone && !pod.is_some_and(|pod| pod.is_ready))
+    }
+
+    /// Whether the node's claim would not survive a restart of its pod.
+    pub fn is_losing_disk(self, node: u32) -> bool {
+        self.observed.claims.get(&node).is_none_or(|claim| claim.is_terminating || claim.is_lost)
+    }
+
+    /// Returns the first member that is not healthy, apart from `except`.
+    pub fn unhealthy_member(self, except: Option<u32>) -> Option<u32> {
+        let mut ids = self.state.nodes_in(NodeState::Member).map(|node| node.id);
+        ids.find(|id| Some(*id) != except && !self.observed.is_healthy(*id))
+    }
+
+    /// Whether no node is being added or removed.
+    pub fn has_stable_membership(self) -> bool {
+        self.state.nodes.iter().all(|node| node.state == NodeState::Member)
+    }
+
+    /// Returns the number of active nodes in `zone`.
+    pub fn nodes_in_zone(self, zone: Option<&String>) -> usize {
+        self.state.active_nodes().filter(|node| node.zone.as_ref() == zone).count()
+    }
+}
+
+/// Whether `predicate` holds for more than half of `members`.
+pub fn is_majority(members: &BTreeSet<u32>, predicate: impl Fn(u32) -> bool) -> bool {
+    members.iter().filter(|member| predicate(**member)).count() * 2 > members.len()
+}
+
+/// Formats IDs as `1, 2, 3`.
+pub fn list(ids: impl IntoIterator<Item = u32>) -> String {
+    ids.into_iter().map(|id| id.to_string()).collect::<Vec<_>>().join(", ")
+}

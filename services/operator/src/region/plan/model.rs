@@ -1,0 +1,311 @@
+//! A small simulation of Kubernetes and of a one-region cluster, which checks the planner's invariants at every step.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use serde_json::json;
+
+use super::input::{Input, is_majority};
+use super::step::{Action, Plan, Step};
+use crate::region::crd::{NodeState, RegionSpec};
+use crate::region::observation::{
+    CatalogNode, CatalogRegion, CatalogView, ClaimView, Lifecycle, Observation, PlacementView, PodView,
+    ShardKey, ShardView,
+};
+use crate::region::quantity;
+use crate::region::state::RegionState;
+
+/// An image that cannot be pulled.
+pub const BAD_IMAGE: &str = "bad";
+const SHARDS: usize = 10;
+
+#[derive(Default)]
+pub struct Pod {
+    pub image: String,
+    view: PodView,
+    has_founding_disks: bool,
+}
+
+#[derive(Default)]
+pub struct Claim {
+    pub view: ClaimView,
+    pub disk: Option<String>,
+}
+
+#[derive(Default)]
+pub struct Shard {
+    pub members: BTreeSet<u32>,
+    in_sync: BTreeSet<u32>,
+    pending_move: Option<(u32, u32)>,
+}
+
+pub struct World {
+    pub rng: StdRng,
+    pub spec: RegionSpec,
+    pub state: RegionState,
+    pub pods: BTreeMap<u32, Pod>,
+    pub claims: BTreeMap<u32, Claim>,
+    /// The disks of the cluster's nodes. Empty until the cluster is bootstrapped.
+    pub nodes: BTreeMap<u32, String>,
+    pub shards: Vec<Shard>,
+    draining: BTreeSet<u32>,
+    used_ids: BTreeSet<u32>,
+    disk_count: u32,
+    planner: fn(Input<'_>) -> Plan,
+}
+
+impl World {
+    pub fn new(seed: u64, planner: fn(Input<'_>) -> Plan) -> Self {
+        let spec = json!({"image": "v1", "storage": {"size": "1Gi"}});
+        Self {
+            rng: StdRng::seed_from_u64(seed),
+            spec: serde_json::from_value(spec).unwrap(),
+            state: RegionState { region_name: "eu".to_owned(), ..RegionState::default() },
+            pods: BTreeMap::new(),
+            claims: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            shards: Vec::new(),
+            draining: BTreeSet::new(),
+            used_ids: BTreeSet::new(),
+            disk_count: 0,
+            planner,
+        }
+    }
+
+    /// Returns the nodes that run with the disk that the cluster knows.
+    pub fn live(&self) -> BTreeSet<u32> {
+        let is_live = |id: &u32, disk: &String| {
+            self.pods.get(id).is_some_and(|pod| pod.view.is_ready && pod.view.disk.as_ref() == Some(disk))
+        };
+        self.nodes.iter().filter(|&(id, disk)| is_live(id, disk)).map(|(id, _)| *id).collect()
+    }
+
+    fn voters(&self) -> BTreeSet<u32> {
+        self.nodes.keys().copied().take(3).collect()
+    }
+
+    pub fn delete_pod(&mut self, id: u32) {
+        if let Some(pod) = self.pods.get_mut(&id) {
+            (pod.view.is_terminating, pod.view.is_ready, pod.view.is_running) = (true, false, false);
+        }
+        for shard in &mut self.shards {
+            shard.in_sync.remove(&id);
+        }
+    }
+
+    pub fn observe(&self) -> Observation {
+        let (live, voters) = (self.live(), self.voters());
+        let pod_view = |pod: &Pod| PodView { is_current: pod.image == self.spec.image, ..pod.view.clone() };
+        let catalog_node = |disk: &String| CatalogNode {
+            region: "eu".to_owned(),
+            disk: disk.clone(),
+            endpoint: None,
+            is_managed: true,
+        };
+        let shard_view = |(number, shard): (usize, &Shard)| ShardView {
+            key: ShardKey { number: number as u32, ..ShardKey::default() },
+            leader: shard.in_sync.first().copied(),
+            members: shard.members.clone(),
+            in_sync: shard.in_sync.clone(),
+            is_changing: shard.pending_move.is_some(),
+        };
+        Observation {
+            pods: self.pods.iter().map(|(id, pod)| (*id, pod_view(pod))).collect(),
+            claims: self.claims.iter().map(|(id, claim)| (*id, claim.view.clone())).collect(),
+            catalog: (!live.is_empty()).then(|| CatalogView {
+                nodes: self.nodes.iter().map(|(id, disk)| (*id, catalog_node(disk))).collect(),
+                regions: [(
+                    "eu".to_owned(),
+                    CatalogRegion { lifecycle: Lifecycle::Active, founders: Vec::new() },
+                )]
+                .into(),
+            }),
+            placement: is_majority(&voters, |id| live.contains(&id)).then(|| PlacementView {
+                replication_factor: 3,
+                joined: self.nodes.keys().copied().collect(),
+                draining: self.draining.clone(),
+                live: live.clone(),
+                voter_sets: vec![voters.clone()],
+                catalog_voters: voters.clone(),
+                shards: self.shards.iter().enumerate().map(shard_view).collect(),
+                ..PlacementView::default()
+            }),
+            responding: live,
+            is_spec_proven: self.state.proven_spec.as_ref().is_some_and(|spec| spec.image == self.spec.image),
+            ..Observation::default()
+        }
+    }
+
+    pub fn plan(&self, observed: &Observation) -> Plan {
+        (self.planner)(Input { spec: &self.spec, state: &self.state, observed })
+    }
+
+    /// Runs one reconciliation. The world moves on after the observation, and the operator is sometimes killed.
+    pub fn reconcile(&mut self) -> Plan {
+        let plan = self.plan(&self.observe());
+        self.tick();
+        if let Action::Execute(step) = &plan.action
+            && self.rng.random_bool(0.8)
+        {
+            self.execute(step);
+        }
+        plan
+    }
+
+    /// Reconciles until the region is ready, or else for long enough that nothing changes any more.
+    pub fn settle(&mut self) -> Plan {
+        for _ in 0..1000 {
+            if self.reconcile().action == Action::Done {
+                break;
+            }
+        }
+        self.plan(&self.observe())
+    }
+
+    fn execute(&mut self, step: &Step) {
+        match step {
+            Step::Save(state) => {
+                for node in state.nodes.iter().filter(|node| self.state.node(node.id).is_none()) {
+                    let is_new = self.used_ids.insert(node.id);
+                    assert!(is_new || node.state == NodeState::Leaving, "node ID {} is reused", node.id);
+                }
+                let disks = &self.state.founding_disks;
+                assert!(disks.is_empty() || *disks == state.founding_disks, "the founding disks changed");
+                self.state = RegionState::clone(state);
+            }
+            Step::CreateClaim(id) => {
+                assert!(!self.nodes.contains_key(id), "member {id} gets an empty disk");
+                let requested_bytes = quantity::bytes(&self.spec.storage.size);
+                let view = ClaimView { requested_bytes, ..ClaimView::default() };
+                self.claims.insert(*id, Claim { view, disk: None });
+            }
+            Step::ResizeClaim(id) => {
+                self.claims.get_mut(id).unwrap().view.requested_bytes =
+                    quantity::bytes(&self.spec.storage.size);
+            }
+            Step::CreatePod { node, from_proven_spec } => {
+                let spec =
+                    if *from_proven_spec { self.state.proven_spec.as_ref().unwrap() } else { &self.spec };
+                let view =
+                    PodView { zone: self.state.node(*node).unwrap().zone.clone(), ..PodView::default() };
+                self.pods.insert(*node, Pod { image: spec.image.clone(), view, has_founding_disks: false });
+            }
+            Step::RefreshConfig(id) => {
+                let pod = self.pods.get_mut(id).unwrap();
+                (pod.has_founding_disks, pod.view.is_refreshing) = (true, true);
+            }
+            Step::DeletePod(id) => self.delete_pod(*id),
+            Step::RestartPod(id) => {
+                // A node that was down when it was observed may have just started.
+                let serves = self.shards.iter().any(|shard| shard.in_sync.contains(id));
+                for shard in self.shards.iter().filter(|shard| serves && shard.members.contains(id)) {
+                    let remains = |member: u32| member != *id && shard.in_sync.contains(&member);
+                    assert!(is_majority(&shard.members, remains), "restarting node {id} stops a shard");
+                }
+                self.delete_pod(*id);
+            }
+            Step::Forget(id) => {
+                assert!(
+                    self.shards.iter().all(|shard| !shard.members.contains(id)),
+                    "node {id} has replicas"
+                );
+                self.delete_pod(*id);
+                if self.rng.random_bool(0.5) {
+                    self.state.nodes.retain(|node| node.id != *id);
+                }
+            }
+            Step::Admit(id) => {
+                let node = self.state.node(*id).unwrap();
+                assert_eq!(node.replaces, None, "a replacement can restore the region");
+                self.nodes.insert(*id, node.disk.clone().unwrap());
+            }
+            Step::Drain(id) => {
+                self.draining.insert(*id);
+                assert!(
+                    self.nodes.len() - self.draining.len() >= 3,
+                    "too few nodes remain without node {id}"
+                );
+            }
+            Step::Remove(id) => {
+                assert!(
+                    self.shards.iter().all(|shard| !shard.members.contains(id)),
+                    "node {id} has replicas"
+                );
+                self.nodes.remove(id);
+                self.draining.remove(id);
+            }
+            Step::MoveReplicas(moves) => {
+                for replica in moves {
+                    self.shards[replica.shard.number as usize].pending_move =
+                        Some((replica.from, replica.to));
+                }
+            }
+            other => panic!("unexpected step {other:?}"),
+        }
+    }
+
+    fn tick(&mut self) {
+        // Replicas catch up before pods start, so that no node goes from down to in sync in one tick.
+        self.tick_shards();
+        let ids: Vec<u32> = self.pods.keys().copied().collect();
+        for id in ids {
+            if self.rng.random_bool(0.4) {
+                self.tick_pod(id);
+            }
+        }
+        self.claims.retain(|id, claim| !claim.view.is_terminating || self.pods.contains_key(id));
+        for claim in self.claims.values_mut() {
+            claim.view.capacity_bytes = claim.view.requested_bytes;
+        }
+        let may_found =
+            |id: &u32| self.pods.get(id).is_some_and(|pod| pod.has_founding_disks && pod.view.is_running);
+        if self.nodes.is_empty()
+            && !self.state.founders.is_empty()
+            && self.state.founders.iter().all(may_found)
+        {
+            self.nodes =
+                self.state.founders.iter().copied().zip(self.state.founding_disks.iter().cloned()).collect();
+            self.shards = (0..SHARDS).map(|_| Shard { members: self.voters(), ..Shard::default() }).collect();
+        }
+    }
+
+    fn tick_pod(&mut self, id: u32) {
+        let pod = self.pods.get_mut(&id).unwrap();
+        if pod.view.is_terminating {
+            self.pods.remove(&id);
+        } else if pod.image == BAD_IMAGE {
+            pod.view.problem = Some("ErrImagePull".to_owned());
+        } else if pod.view.is_running {
+            pod.view.is_ready = self.nodes.get(&id) == pod.view.disk.as_ref();
+        } else if let Some(claim) = self.claims.get_mut(&id) {
+            self.disk_count += 1;
+            pod.view.disk = Some(claim.disk.get_or_insert(format!("disk-{}", self.disk_count)).clone());
+            (pod.view.is_running, claim.view.is_bound) = (true, true);
+        }
+    }
+
+    fn tick_shards(&mut self) {
+        let live = self.live();
+        for shard in &mut self.shards {
+            if self.rng.random_bool(0.5) {
+                continue;
+            }
+            shard.in_sync = &shard.members & &live;
+            let is_target =
+                |id: &u32| live.contains(id) && !self.draining.contains(id) && !shard.members.contains(id);
+            let target = live.iter().copied().find(is_target);
+            match shard.pending_move.take() {
+                Some((from, to)) if is_target(&to) && shard.in_sync.len() >= 2 => {
+                    shard.members.remove(&from);
+                    shard.members.insert(to);
+                    shard.in_sync = &shard.members & &live;
+                }
+                _ => {
+                    shard.pending_move =
+                        shard.members.intersection(&self.draining).next().copied().zip(target)
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,289 @@
+//! Tests of the planner: scenarios and random histories in the simulation, and single decisions.
+
+use rand::RngExt as _;
+
+use super::model::{BAD_IMAGE, World};
+use super::{Action, Plan, Step, plan};
+use crate::region::crd::NodeState;
+use crate::region::observation::{
+    CatalogNode, CatalogRegion, CatalogView, Deletion, Lifecycle, Observation, Problem,
+};
+use crate::region::render::ClusterSeed;
+use crate::region::state::Phase;
+
+fn running(seed: u64) -> World {
+    let mut world = World::new(seed, plan);
+    assert_eq!(world.settle().reason, "Ready");
+    world
+}
+
+fn ids(world: &World) -> Vec<u32> {
+    world.nodes.keys().copied().collect()
+}
+
+fn lose_volume(world: &mut World, id: u32) {
+    world.claims.remove(&id);
+    world.delete_pod(id);
+}
+
+/// Plans once, and applies the plan if it only saves the state.
+fn decide(world: &mut World, observed: &Observation) -> Plan {
+    let plan = world.plan(observed);
+    if let Action::Execute(Step::Save(state)) = &plan.action {
+        world.state = (**state).clone();
+    }
+    plan
+}
+
+/// Returns the first plan that does more than save the state.
+fn decide_beyond_saves(world: &mut World, observed: &Observation) -> Plan {
+    let mut plans = (0..20).map(|_| decide(world, observed));
+    plans
+        .find(|plan| !matches!(plan.action, Action::Execute(Step::Save(_))))
+        .expect("the planner keeps saving")
+}
+
+fn region(lifecycle: Lifecycle, founders: &[u32]) -> CatalogRegion {
+    CatalogRegion { lifecycle, founders: founders.to_vec() }
+}
+
+#[test]
+fn scales_up_evenly_and_down_without_reusing_ids() {
+    let mut world = running(1);
+    world.spec.nodes = 5;
+    assert_eq!(world.settle().reason, "Ready");
+    let placement = world.observe().placement.unwrap();
+    assert_eq!([1, 2, 3, 4, 5].map(|id| placement.replicas_on(id)), [6; 5]);
+
+    world.spec.nodes = 3;
+    world.settle();
+    assert_eq!(ids(&world), [1, 2, 3]);
+    world.spec.nodes = 4;
+    world.settle();
+    assert_eq!(ids(&world), [1, 2, 3, 6]);
+}
+
+#[test]
+fn keeps_every_shard_in_three_zones() {
+    let mut world = World::new(1, plan);
+    world.spec.zones = ["a", "b", "c"].map(str::to_owned).to_vec();
+    world.spec.nodes = 5;
+    assert_eq!(world.settle().reason, "Ready");
+    assert!(world.observe().placement.unwrap().replicas_on(5) > 0);
+    for shard in &world.shards {
+        let mut zones: Vec<_> =
+            shard.members.iter().map(|id| world.state.node(*id).unwrap().zone.clone().unwrap()).collect();
+        zones.sort();
+        assert_eq!(zones, world.spec.zones);
+    }
+}
+
+#[test]
+fn bad_image_stops_one_node_even_if_other_pods_are_deleted() {
+    let mut world = running(1);
+    world.spec.image = BAD_IMAGE.to_owned();
+    let stopped = world.settle();
+    assert_eq!((stopped.action, stopped.reason), (Action::Blocked, "RolloutStopped"));
+    assert!(stopped.message.contains("ErrImagePull"), "{}", stopped.message);
+
+    world.delete_pod(2);
+    world.settle();
+    assert_eq!(world.live(), [2, 3].into());
+
+    world.spec.image = "v2".to_owned();
+    assert_eq!(world.settle().reason, "Ready");
+    assert!(world.pods.values().all(|pod| pod.image == "v2"));
+}
+
+#[test]
+fn restart_waits_for_the_catalog_voters_of_other_regions() {
+    let mut world = running(1);
+    world.spec.image = "v2".to_owned();
+    let mut observed = world.observe();
+    observed.placement.as_mut().unwrap().catalog_voters.extend([101, 102]);
+    assert!(decide_beyond_saves(&mut world, &observed).message.contains("the catalog"));
+
+    observed.placement.as_mut().unwrap().live.insert(101);
+    assert_eq!(decide_beyond_saves(&mut world, &observed).action, Action::Execute(Step::RestartPod(1)));
+}
+
+#[test]
+fn unreachable_cluster_is_not_a_reason_to_restart_ready_pods() {
+    let mut world = running(1);
+    world.spec.image = "v2".to_owned();
+    let observed = Observation { catalog: None, placement: None, responding: [].into(), ..world.observe() };
+    assert_eq!(world.plan(&observed).action, Action::Wait);
+}
+
+#[test]
+fn invalid_spec_restarts_nothing_but_deleted_pods_return() {
+    let mut world = running(1);
+    let mut observed = world.observe();
+    observed.spec_error = Some(Problem { reason: "DowngradeRefused", message: String::new() });
+    observed.is_spec_proven = false;
+    assert_eq!(decide(&mut world, &observed).reason, "DowngradeRefused");
+
+    observed.pods.remove(&2);
+    assert_eq!(
+        world.plan(&observed).action,
+        Action::Execute(Step::CreatePod { node: 2, from_proven_spec: true })
+    );
+}
+
+#[test]
+fn replaces_a_node_whose_volume_is_gone_emptied_or_being_deleted() {
+    let mut world = running(1);
+    lose_volume(&mut world, 1);
+    world.settle();
+    assert_eq!(ids(&world), [2, 3, 4]);
+
+    world.claims.get_mut(&2).unwrap().disk = None;
+    world.delete_pod(2);
+    world.settle();
+    assert_eq!(ids(&world), [3, 4, 5]);
+
+    world.claims.get_mut(&3).unwrap().view.is_terminating = true;
+    assert_eq!(world.settle().reason, "Ready");
+    assert_eq!(ids(&world), [4, 5, 6]);
+}
+
+#[test]
+fn lost_majority_needs_the_users_consent() {
+    let mut world = running(1);
+    lose_volume(&mut world, 1);
+    lose_volume(&mut world, 2);
+    assert_eq!(world.settle().reason, "MajorityLost");
+    assert_eq!(world.state.nodes_in(NodeState::Member).count(), 3);
+
+    let mut observed = world.observe();
+    observed.accepted_losses = [1].into();
+    assert_eq!(decide(&mut world, &observed).reason, "MajorityLost");
+    observed.accepted_losses = [1, 2].into();
+    decide_beyond_saves(&mut world, &observed);
+    let replacements: Vec<_> =
+        world.state.nodes_in(NodeState::Pending).map(|node| (node.id, node.replaces)).collect();
+    assert_eq!(replacements, [(4, Some(1)), (5, Some(2))]);
+}
+
+#[test]
+fn corrected_storage_class_replaces_only_unbound_claims() {
+    let mut world = running(1);
+    world.spec.storage.storage_class_name = Some("fast".to_owned());
+    let mut observed = world.observe();
+    assert_eq!(decide(&mut world, &observed).action, Action::Done);
+
+    world.spec.nodes = 4;
+    observed.claims.insert(4, Default::default());
+    world.state.nodes.push(crate::region::crd::NodeRecord::pending(4, None));
+    assert_eq!(world.plan(&observed).action, Action::Execute(Step::DeleteUnboundClaim(4)));
+}
+
+#[test]
+fn gives_up_an_id_that_another_region_took() {
+    let mut world = running(1);
+    world.spec.nodes = 4;
+    let mut observed = world.observe();
+    decide(&mut world, &observed);
+    let taken = CatalogNode { region: "us".to_owned(), disk: "other".to_owned(), ..CatalogNode::default() };
+    observed.catalog.as_mut().unwrap().nodes.extend([(4, taken.clone()), (5, taken)]);
+    assert_eq!(decide_beyond_saves(&mut world, &observed).action, Action::Execute(Step::Forget(4)));
+    assert_eq!(world.state.nodes_in(NodeState::Pending).map(|node| node.id).collect::<Vec<_>>(), [6]);
+}
+
+#[test]
+fn joining_region_takes_a_free_block_and_not_another_regions_name() {
+    let mut world = World::new(1, plan);
+    world.state.phase = Phase::Registering;
+    world.state.joined_seed =
+        Some(ClusterSeed { uuid: String::new(), region: String::new(), shards: 1, founders: Vec::new() });
+    let observe = |name: &str, founders: &[u32]| {
+        let regions = [(name.to_owned(), region(Lifecycle::Joining, founders))].into();
+        Observation {
+            catalog: Some(CatalogView { regions, ..CatalogView::default() }),
+            ..Observation::default()
+        }
+    };
+    assert_eq!(decide_beyond_saves(&mut world, &observe("us", &[])).action, Action::Execute(Step::AddRegion));
+    assert_eq!(world.state.founders, [101, 102, 103]);
+
+    decide_beyond_saves(&mut world, &observe("ap", &[101]));
+    assert_eq!(world.state.founders, [301, 302, 303]);
+    assert_eq!(decide(&mut world, &observe("eu", &[901])).reason, "RegionNameTaken");
+
+    let added = observe("eu", &[301, 302, 303]);
+    assert_eq!(decide_beyond_saves(&mut world, &added).action, Action::Execute(Step::CreateClaim(301)));
+}
+
+#[test]
+fn deletion_removes_the_region_unless_it_is_the_last() {
+    let decide_with = |own: Lifecycle, other: Lifecycle| {
+        let mut world = running(1);
+        let mut observed = Observation { deletion: Some(Deletion::default()), ..world.observe() };
+        observed.catalog.as_mut().unwrap().regions =
+            [("eu".to_owned(), region(own, &[])), ("us".to_owned(), region(other, &[]))].into();
+        decide_beyond_saves(&mut world, &observed).action
+    };
+    assert_eq!(decide_with(Lifecycle::Active, Lifecycle::Active), Action::Execute(Step::RemoveRegion));
+    assert_eq!(decide_with(Lifecycle::Draining, Lifecycle::Active), Action::Wait);
+    assert_eq!(decide_with(Lifecycle::Removed, Lifecycle::Active), Action::Execute(Step::Finish));
+    assert_eq!(decide_with(Lifecycle::Active, Lifecycle::Draining), Action::Wait);
+    assert_eq!(decide_with(Lifecycle::Active, Lifecycle::Removed), Action::Execute(Step::Finish));
+}
+
+#[test]
+fn deletion_of_an_unreachable_region_waits_only_for_other_regions() {
+    let mut world = running(1);
+    let observed = Observation {
+        catalog: None,
+        placement: None,
+        deletion: Some(Deletion::default()),
+        ..world.observe()
+    };
+    world.state.remote_endpoints = vec!["https://us:7401".to_owned()];
+    assert!(decide(&mut world, &observed).message.contains("skip-region-removal"));
+    world.state.remote_endpoints.clear();
+    assert_eq!(decide_beyond_saves(&mut world, &observed).action, Action::Execute(Step::Finish));
+}
+
+/// Changes the spec and injects faults at random moments. `MODEL_SEED=N` runs only that seed.
+#[test]
+fn random_histories_keep_the_invariants_and_converge() {
+    let seeds = std::env::var("MODEL_SEED").map_or(0..60, |seed| {
+        let seed: u64 = seed.parse().unwrap();
+        seed..seed + 1
+    });
+    for seed in seeds {
+        println!("MODEL_SEED={seed}");
+        let mut world = running(seed);
+        for round in 0..12 {
+            disturb(&mut world, round);
+            for _ in 0..world.rng.random_range(0..60) {
+                world.reconcile();
+                let has_bad_image = |id: &u32| world.pods.get(id).is_some_and(|pod| pod.image == BAD_IMAGE);
+                let members = world.state.nodes_in(NodeState::Member).map(|node| node.id);
+                assert!(members.filter(has_bad_image).count() <= 1, "a bad image reached two members");
+            }
+        }
+        world.spec.image = "final".to_owned();
+        let plan = world.settle();
+        assert_eq!(plan.action, Action::Done, "{}", plan.message);
+        assert_eq!(ids(&world), world.state.nodes.iter().map(|node| node.id).collect::<Vec<_>>());
+        assert_eq!(world.live().len(), world.spec.nodes as usize);
+        assert!(world.live().iter().all(|id| world.pods[id].image == "final"));
+    }
+}
+
+fn disturb(world: &mut World, round: u32) {
+    let index = world.rng.random_range(0..world.state.nodes.len());
+    let id = world.state.nodes[index].id;
+    // The region survives the loss of one disk at a time.
+    let has_all_disks = world.nodes.keys().all(|id| world.claims.contains_key(id));
+    match world.rng.random_range(0..6) {
+        0 => world.spec.nodes = world.rng.random_range(3..=6),
+        1 => world.spec.image = format!("v{round}"),
+        2 => world.spec.image = BAD_IMAGE.to_owned(),
+        3 => world.spec.storage.size = format!("{}Gi", round + 1),
+        4 if has_all_disks => lose_volume(world, id),
+        _ => world.delete_pod(id),
+    }
+}

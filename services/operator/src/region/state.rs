@@ -1,0 +1,98 @@
+//! What the operator remembers about a region between steps.
+//!
+//! The state is stored in a ConfigMap that outlives the resource, so that a recreated resource adopts the
+//! retained disks. It is always saved before the step that depends on it.
+
+use serde::{Deserialize, Serialize};
+
+use super::crd::{NodeRecord, NodeState, RegionSpec};
+use super::render::ClusterSeed;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Phase {
+    /// The founders of a new cluster are formatting their disks. No node can bootstrap yet.
+    #[default]
+    Formatting,
+    /// The region is being added to an existing cluster. It has no pods yet.
+    Registering,
+    /// The founders are final, and the region has not served a request yet.
+    Starting,
+    Running,
+    /// The cluster has removed the region.
+    Removed,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct RegionState {
+    /// UID of the resource that manages the region.
+    pub resource_uid: String,
+    pub region_name: String,
+    pub shards: u32,
+    /// The peer address of a node with ID 0, from which all peer addresses follow.
+    pub peer_pattern: String,
+    pub cluster_uuid: String,
+    /// The `[cluster]` section of the cluster that the region joined. `None` if it bootstrapped the cluster.
+    pub joined_seed: Option<ClusterSeed>,
+    pub phase: Phase,
+    /// IDs of the region's first nodes.
+    pub founders: Vec<u32>,
+    /// The only disks that may bootstrap the cluster. Set once.
+    pub founding_disks: Vec<String>,
+    /// The highest node ID that the region has allocated.
+    pub last_node_id: u32,
+    /// Selects the block of node IDs of a joining region.
+    pub id_seed: u32,
+    pub nodes: Vec<NodeRecord>,
+    /// The latest spec with which a node became healthy. Pods are recreated from it until a newer spec works.
+    pub proven_spec: Option<RegionSpec>,
+    /// The members that were chosen to try a spec that is not proven yet.
+    pub canaries: Vec<u32>,
+    /// Whether a node was added since the replicas were last balanced.
+    pub needs_rebalance: bool,
+    pub feature_level: Option<u32>,
+    /// Client addresses of nodes in other regions.
+    pub remote_endpoints: Vec<String>,
+    /// Whether the resource's deletion only has Kubernetes objects left to delete.
+    pub is_finishing: bool,
+}
+
+impl RegionState {
+    pub fn node(&self, id: u32) -> Option<&NodeRecord> {
+        self.nodes.iter().find(|node| node.id == id)
+    }
+
+    pub fn nodes_in(&self, state: NodeState) -> impl Iterator<Item = &NodeRecord> {
+        self.nodes.iter().filter(move |node| node.state == state)
+    }
+
+    /// Returns the nodes that count towards `spec.nodes`.
+    pub fn active_nodes(&self) -> impl Iterator<Item = &NodeRecord> {
+        self.nodes.iter().filter(|node| matches!(node.state, NodeState::Pending | NodeState::Member))
+    }
+
+    /// Returns a copy with `change` applied.
+    pub fn with(&self, change: impl FnOnce(&mut Self)) -> Self {
+        let mut state = self.clone();
+        change(&mut state);
+        state
+    }
+
+    /// Returns a copy with `change` applied to one node.
+    pub fn with_node(&self, id: u32, change: impl FnOnce(&mut NodeRecord)) -> Self {
+        self.with(|state| {
+            if let Some(node) = state.nodes.iter_mut().find(|node| node.id == id) {
+                change(node);
+            }
+        })
+    }
+
+    /// Returns a copy that chooses other founder IDs, because the cluster has refused the current ones.
+    pub fn without_founders(&self) -> Self {
+        self.with(|state| {
+            state.founders.clear();
+            state.nodes.clear();
+            state.id_seed = state.id_seed.wrapping_add(1);
+        })
+    }
+}

@@ -59,7 +59,10 @@ pub async fn reconcile(
             issued: find(cert_manager::issued_name(region, id)).and_then(cert_manager::read_issued),
         });
     }
-    if let Some(issuer) = &region.spec.certificates.issuer_ref {
+    // During a deletion, a request would remove the Certificate's owner reference and leave the Certificate behind.
+    if let Some(issuer) = &region.spec.certificates.issuer_ref
+        && region.metadata.deletion_timestamp.is_none()
+    {
         for node in &nodes {
             cert_manager::request(client, region, issuer, &node.identity).await?;
         }

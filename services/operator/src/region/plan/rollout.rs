@@ -14,15 +14,18 @@ use crate::region::state::Phase;
 /// Records the spec once a node is healthy with it.
 pub fn prove_spec(input: Input<'_>) -> Option<Plan> {
     let Input { spec, state, observed } = input;
-    if observed.spec_error.is_some() || (observed.is_spec_proven && state.canaries.is_empty()) {
+    let is_current = |id: u32| observed.pods.get(&id).is_some_and(|pod| pod.is_current);
+    let mut members = state.nodes_in(NodeState::Member).map(|node| node.id);
+    let is_proven = observed.is_spec_proven || members.any(|id| is_current(id) && observed.is_healthy(id));
+    if observed.spec_error.is_some() || !is_proven {
         return None;
     }
-    let has_healthy_node = state.nodes_in(NodeState::Member).any(|node| {
-        observed.pods.get(&node.id).is_some_and(|pod| pod.is_current) && observed.is_healthy(node.id)
-    });
-    (observed.is_spec_proven || has_healthy_node).then(|| {
+    // A canary that is down with an earlier spec keeps its role until it is restarted.
+    let mut canaries = state.canaries.clone();
+    canaries.retain(|id| observed.pods.contains_key(id) && !is_current(*id) && !observed.is_serving(*id));
+    (!observed.is_spec_proven || canaries != state.canaries).then(|| {
         Plan::save_quietly(
-            state.with(|state| (state.proven_spec, state.canaries) = (Some(spec.clone()), Vec::new())),
+            state.with(|state| (state.proven_spec, state.canaries) = (Some(spec.clone()), canaries)),
         )
     })
 }
@@ -56,14 +59,18 @@ fn active_canaries(input: Input<'_>) -> Vec<u32> {
 pub fn restart_stopped_node(input: Input<'_>) -> Option<Plan> {
     let Input { state, observed, .. } = input;
     let canaries = active_canaries(input);
+    let is_region_down = observed.placement.is_none();
     // If most nodes are failing, the canary cannot become healthy alone. It is then enough that it runs.
     let are_canaries_running = canaries.iter().all(|id| {
         observed.pods.get(id).is_some_and(|pod| pod.is_current && pod.is_running && pod.problem.is_none())
     });
     let (id, _) = outdated_nodes(input).find(|(id, pod)| {
-        let may_try = canaries.is_empty()
-            || state.canaries.contains(id)
-            || (pod.problem.is_some() && are_canaries_running && observed.placement.is_none());
+        let is_failing = pod.problem.is_some();
+        // A pod that is merely starting may be about to restore the region's redundancy.
+        let is_dispensable = input.has_stable_membership() && input.unhealthy_member(Some(*id)).is_none();
+        let may_try = state.canaries.contains(id)
+            || (canaries.is_empty() && (is_failing || is_dispensable || is_region_down))
+            || (is_failing && is_region_down && are_canaries_running);
         !observed.is_serving(*id) && (observed.is_spec_proven || may_try)
     })?;
     Some(restart(input, id))

@@ -180,8 +180,13 @@ impl Admin {
     /// Dials a node's addresses, as recorded in the catalog, and returns the unreachable ones.
     async fn probe_addresses(&self, node: NodeId) -> Vec<UnreachedAddress> {
         let Some(row) = self.catalog().state().node(node).cloned() else { return Vec::new() };
-        let addresses = [(Listener::Peer, &row.peer_address), (Listener::Client, &row.client_address)];
-        let probe_attempts = addresses.map(|(listener, address)| {
+        let mut addresses = vec![(Listener::Peer, &row.peer_address)];
+        // Where clients on other networks use an extra listener, the default client addresses may be private to a region.
+        let is_local = row.region == self.host().local_origin().region;
+        if is_local || self.region().extra_listeners().iter().all(|listener| listener.client.is_empty()) {
+            addresses.push((Listener::Client, &row.client_address));
+        }
+        let probe_attempts = addresses.into_iter().map(|(listener, address)| {
             let row = &row;
             async move {
                 let probe_attempts =

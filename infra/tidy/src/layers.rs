@@ -457,6 +457,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
         name: "meridian-cli",
         may_import: &[
             "meridian-access",
+            "meridian-apply",
             "meridian-backup",
             "meridian-billing-cli",
             "meridian-check",
@@ -527,6 +528,34 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-terminal",
         ],
         forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic"],
+    },
+    LayerRule {
+        name: "meridian-resources",
+        may_import: &["meridian-access", "meridian-sdk", "meridian-types"],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic", "kube", "k8s-openapi"],
+    },
+    LayerRule {
+        name: "meridian-apply",
+        may_import: &[
+            "meridian-connect",
+            "meridian-files",
+            "meridian-resources",
+            "meridian-sdk",
+            "meridian-terminal",
+            "meridian-types",
+        ],
+        forbidden_libraries: &["rocksdb", "openraft", "axum", "tonic", "kube", "k8s-openapi"],
+    },
+    LayerRule {
+        name: "meridian-operator",
+        may_import: &[
+            "meridian-access",
+            "meridian-resources",
+            "meridian-sdk",
+            "meridian-tls",
+            "meridian-types",
+        ],
+        forbidden_libraries: &["rocksdb", "openraft", "tonic"],
     },
     // Test and simulation crates may depend on all other crates.
     LayerRule { name: "meridian-chaos", may_import: ALL_CRATES, forbidden_libraries: &[] },

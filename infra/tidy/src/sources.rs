@@ -22,6 +22,9 @@ const OPERATOR_LOG_MACROS: [&str; 3] = ["tracing::info!(", "tracing::warn!(", "t
 /// Paths of the pure cores: modules that must not use clocks, randomness or I/O. Each path covers the `.rs` file and
 /// the directory of that name.
 pub const PURE_CORES: &[&str] = &[
+    "services/operator/src/region/plan",
+    "services/operator/src/region/certificates/plan",
+    "services/operator/src/election",
     "services/log/storage/src/writer/pacer",
     "services/log/shard/src/replica",
     "services/log/shard/src/invariants",

@@ -64,7 +64,7 @@ impl Cluster<'_> {
             .collect()
     }
 
-    /// Returns a client for a change. It uses the region's responding members, or else the other regions.
+    /// Returns a client for a change. It uses the region's members if they have a majority, or else the other regions.
     pub fn admin_for_change(self, observed: &Observation) -> Result<Admin, ConnectError> {
         let members =
             self.state.nodes_in(NodeState::Member).filter(|node| observed.responding.contains(&node.id));
@@ -72,11 +72,10 @@ impl Cluster<'_> {
         if ids.is_empty() {
             ids.extend(&observed.responding);
         }
-        let endpoints = if ids.is_empty() {
-            self.remote_endpoints()
-        } else {
-            ids.into_iter().map(|id| client_url(self.region, id)).collect()
-        };
+        let mut endpoints = self.remote_endpoints();
+        if observed.placement.is_some() || endpoints.is_empty() {
+            endpoints = ids.into_iter().map(|id| client_url(self.region, id)).collect();
+        }
         self.admin(endpoints, CHANGE_TIMEOUT)
     }
 
@@ -90,7 +89,9 @@ impl Cluster<'_> {
         let mut topologies: Vec<_> = staying(&reports).map(|report| report.topology.clone()).collect();
         let mut admin = staying(&reports).next().map(|report| report.admin.clone());
         // A region's own nodes may never learn that it was removed.
-        if (reports.is_empty() || observed.deletion.is_some()) && !self.remote_endpoints().is_empty() {
+        let is_self_sufficient =
+            !reports.is_empty() && self.state.phase == Phase::Running && observed.deletion.is_none();
+        if !is_self_sufficient && !self.remote_endpoints().is_empty() {
             match Box::pin(self.query_other_region()).await {
                 Ok((remote_admin, topology)) => {
                     topologies.push(topology);

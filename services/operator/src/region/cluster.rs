@@ -15,7 +15,7 @@ use super::credentials::OwnerCredentials;
 use super::observation::{
     CatalogNode, CatalogRegion, CatalogView, Lifecycle, Observation, PlacementView, ShardKey, ShardView,
 };
-use super::render::client_url;
+use super::render::{client_url, node_name, query_url};
 use super::state::{Phase, RegionState};
 use super::step_error::StepError;
 
@@ -156,7 +156,7 @@ impl Cluster<'_> {
         is_staying: bool,
         retry_for: Duration,
     ) -> Result<Option<NodeReport>, StepError> {
-        let admin = self.admin(vec![client_url(self.region, id)], retry_for)?;
+        let admin = self.admin(vec![query_url(self.region, id)], retry_for)?;
         let topology = admin.topology().await?;
         let is_member = topology.node == id && topology.nodes.iter().any(|node| node.id == id);
         if !is_member || topology.cluster_uuid != self.state.cluster_uuid {
@@ -185,7 +185,9 @@ impl Cluster<'_> {
                     region: node.region.clone(),
                     disk: node.disk_uuid.clone(),
                     endpoint: (!is_witness).then(|| node.endpoint.clone()),
-                    is_managed: node.endpoint == client_url(self.region, node.id),
+                    is_managed: node
+                        .endpoint
+                        .starts_with(&format!("https://{}.", node_name(self.region, node.id))),
                 };
                 catalog.nodes.insert(node.id, row);
             }
@@ -292,7 +294,7 @@ fn shard_key(shard: &v1::Shard) -> ShardKey {
 }
 
 fn is_replicating(shard: &v1::Shard) -> bool {
-    matches!(shard.role(), Role::Leader | Role::Follower) && !shard.damaged
+    matches!(shard.role(), Role::Leader | Role::Follower) && !shard.damaged && shard.caught_up != Some(false)
 }
 
 fn has_reached(shard: &v1::Shard, committed: &BTreeMap<ShardKey, u64>) -> bool {

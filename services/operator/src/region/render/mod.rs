@@ -16,7 +16,7 @@ pub use self::error::RenderError;
 use self::names::object;
 pub use self::names::{
     KAFKA_PORT, client_url, endpoint, join_endpoint, join_secret_name, node_name, owned_metadata,
-    owner_secret_name, peer_url, retained_metadata, server_hosts, tls_secret_name,
+    owner_secret_name, peer_url, query_url, retained_metadata, server_hosts, tls_secret_name,
 };
 pub use self::seed::{ClusterSeed, SeedNode};
 pub use self::services::{disruption_budget, services};

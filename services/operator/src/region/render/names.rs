@@ -71,6 +71,13 @@ pub fn client_url(region: &MeridianRegion, id: u32) -> String {
     format!("https://{}:{CLIENT_PORT}", internal_host(region, id))
 }
 
+/// The address at which the operator queries a node. If regions connect through their external names, it is that of the
+/// external listener, which reports addresses of the other regions that work from here.
+pub fn query_url(region: &MeridianRegion, id: u32) -> String {
+    let port = if external_for_peers(region).is_some() { EXTERNAL_CLIENT_PORT } else { CLIENT_PORT };
+    format!("https://{}:{port}", internal_host(region, id))
+}
+
 /// The address for clients in this Kubernetes cluster. It resolves to the ready nodes.
 pub fn endpoint(region: &MeridianRegion) -> String {
     format!("https://{}:{CLIENT_PORT}", service_host(region, &region.name_any()))

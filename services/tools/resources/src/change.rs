@@ -78,6 +78,8 @@ impl Change {
                 let loses_region = !old.regions.is_empty() && removes_region(&old.regions, &new.regions);
                 data_loss = loses_region.then_some(REGION_REMOVED);
             }
+            // A grant's ID has all its fields.
+            (Spec::Grant(_), Some(_)) => return Ok(None),
             _ => {}
         }
         if current.as_ref().is_some_and(|current| current.spec == desired) {

@@ -112,7 +112,9 @@ fn grant_has_one_identity_in_both_spellings() {
     let by_principal = json!({"principal": "service:app", "role": "consumer", "stream": "a@b"});
     let grant = resource(Kind::Grant, by_account).unwrap();
     assert_eq!(grant.id().to_string(), "grant service:app consumer shop/a@b");
-    assert_eq!(resource(Kind::Grant, by_principal), Ok(grant));
+    let other = resource(Kind::Grant, by_principal).unwrap();
+    assert_eq!((other.id(), other.dependencies()), (grant.id(), grant.dependencies()));
+    assert_eq!(Change::plan(&grant, Some(Observed::new(other.spec))), Ok(None));
 }
 
 #[test]

@@ -100,6 +100,11 @@ impl Cluster {
                 };
                 current = Box::pin(desired.compare(&admin, latest)).await?.map(Observed::new);
             }
+            if let (Spec::Grant(grant), None) = (&resource.spec, &current)
+                && let Some(accounts) = observer.visible_accounts(&admin).await?
+            {
+                grant.check_account(&resource.id.tenant, accounts)?;
+            }
             Change::plan(resource, current)
         })
     }
@@ -135,7 +140,17 @@ impl Cluster {
                     let is_new = Accounts::read(&admin).await?.get(&id.tenant, &id.name)?.is_none();
                     Box::pin(spec.apply(&admin, &id.tenant, is_new)).await
                 }
-                Spec::Grant(_) => {
+                Spec::Grant(spec) => {
+                    // The account may have been created since the plan, also by another tenant.
+                    let observer = Observer::default();
+                    if let Some(name) = &spec.service_account
+                        && let Some(accounts) = observer.visible_accounts(&admin).await?
+                        && !spec.check_account(&id.tenant, accounts)?
+                    {
+                        return Err(Error::NotFound(format!(
+                            "service account {name} does not exist; create it"
+                        )));
+                    }
                     admin.create_grant(parse_grant_name(&id.name)).await?;
                     Ok(())
                 }
@@ -205,7 +220,22 @@ impl Cluster {
         names.sort();
         let ids: Vec<ObjectId> = names.iter().map(|name| ObjectId::new(kind, tenant, name)).collect();
         let lookups = concurrently(ids.iter().map(|id| self.read(&observer, id)));
-        lookups.await.into_iter().filter_map(Result::transpose).collect()
+        let objects = lookups.await;
+        let mut resources =
+            objects.into_iter().filter_map(Result::transpose).collect::<Result<Vec<_>, _>>()?;
+        if kind == Kind::Grant
+            && let Some(accounts) = observer.visible_accounts(&admin).await?
+        {
+            for resource in &mut resources {
+                if let Spec::Grant(grant) = &mut resource.spec
+                    && let Some(name) = grant.account().map(str::to_owned)
+                    && matches!(accounts.get(tenant, &name), Ok(Some(_)))
+                {
+                    (grant.service_account, grant.principal) = (Some(name), None);
+                }
+            }
+        }
+        Ok(resources)
     }
 
     fn read<'a>(

@@ -14,6 +14,9 @@ pub enum Error {
     /// The object exists, and belongs to someone else.
     #[error("{0}")]
     Conflict(String),
+    /// An object that this one needs does not exist yet.
+    #[error("{0}")]
+    NotFound(String),
     /// The schema violates the compatibility mode of its subject.
     #[error("{0}")]
     Incompatible(String),
@@ -35,6 +38,7 @@ impl Error {
             Self::Invalid(_) | Self::Client(SdkError::Name(_)) => return "InvalidSpec",
             Self::Immutable(_) => return "ImmutableField",
             Self::Conflict(_) => return "Conflict",
+            Self::NotFound(_) => return "DependencyNotFound",
             Self::Incompatible(_) => return "IncompatibleSchema",
             Self::TenantNotAllowed(_) => return "TenantNotAllowed",
             Self::Client(SdkError::Refused(refusal)) => refusal,
@@ -55,7 +59,8 @@ impl Error {
 
     /// Whether a retry is pointless until someone changes the spec or the object.
     pub fn is_permanent(&self) -> bool {
-        !matches!(self, Self::Client(_)) || matches!(self.reason(), "InvalidSpec" | "Conflict")
+        !matches!(self, Self::Client(_) | Self::NotFound(_))
+            || matches!(self.reason(), "InvalidSpec" | "Conflict")
     }
 }
 

@@ -6,7 +6,7 @@ use meridian_types::TenantName;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::account::{SERVICE_PREFIX, principal};
+use crate::account::{Accounts, SERVICE_PREFIX, principal};
 use crate::error::Error;
 use crate::object::DeletionPolicy;
 
@@ -18,10 +18,10 @@ pub struct GrantSpec {
     /// Tenant of the streams. Required only if several tenants list the namespace.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
-    /// Name of the service account that gets the role. Set either this or `principal`.
+    /// Name of the tenant's own service account that gets the role. Set either this or `principal`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_account: Option<String>,
-    /// Principal that gets the role, such as `user:ada@example.com`.
+    /// Principal that gets the role, such as `user:ada@example.com`, or `service:NAME` for an account of another tenant.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub principal: Option<String>,
     /// The role to grant.
@@ -101,21 +101,36 @@ impl GrantSpec {
         Ok(grant.to_string())
     }
 
-    /// Returns the canonical spec of a grant, or `None` if the grant is not within the tenant.
+    /// Returns the spec of a grant with `principal`, or `None` if the grant is not within the tenant.
     pub(crate) fn from_name(tenant: &TenantName, name: &str) -> Option<Self> {
         let grant = parse_grant_name(name);
         let target = grant.resource.strip_prefix(tenant.as_str())?.strip_prefix('/')?;
         let (stream, group) =
             target.split_once('@').map_or((target, None), |(stream, group)| (stream, Some(group)));
         let role: meridian_access::Role = grant.role.parse().ok()?;
-        let service_account = grant.principal.strip_prefix(SERVICE_PREFIX).map(str::to_owned);
         Some(Self {
-            principal: service_account.is_none().then(|| grant.principal.clone()),
-            service_account,
+            principal: Some(grant.principal.clone()),
             role: ROLES.iter().find(|row| row.1 == role)?.0,
             stream: stream.to_owned(),
             group: group.map(str::to_owned),
             ..Self::default()
+        })
+    }
+
+    /// Returns the name of the service account that gets the role, from either field.
+    pub(crate) fn account(&self) -> Option<&str> {
+        self.service_account.as_deref().or_else(|| self.principal.as_deref()?.strip_prefix(SERVICE_PREFIX))
+    }
+
+    /// Returns whether `serviceAccount` exists, or is not set. Fails if it is not the tenant's own account: another team
+    /// may have taken the name first, and must not get the role.
+    pub(crate) fn check_account(&self, tenant: &TenantName, accounts: &Accounts) -> Result<bool, Error> {
+        let Some(name) = &self.service_account else { return Ok(true) };
+        accounts.get(tenant, name).map(|account| account.is_some()).map_err(|_| {
+            Error::Conflict(format!(
+                "service account {name} does not belong to tenant {tenant}; to grant it the role anyway, replace \
+                 spec.serviceAccount with `principal: {SERVICE_PREFIX}{name}`"
+            ))
         })
     }
 }

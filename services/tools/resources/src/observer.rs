@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use meridian_sdk::residency::active_regions;
-use meridian_sdk::{Admin, SdkError, v1};
+use meridian_sdk::{Admin, Reason, SdkError, v1};
 use meridian_types::TenantName;
 use tokio::sync::OnceCell;
 
@@ -71,6 +71,14 @@ impl Observer {
 
     async fn tenants(&self, admin: &Admin) -> Result<&Vec<v1::Tenant>, SdkError> {
         cached(&self.tenants, || admin.list_tenants()).await
+    }
+
+    /// Returns `None` if the principal may not list accounts, as is the case for the owner of one tenant.
+    pub(crate) async fn visible_accounts(&self, admin: &Admin) -> Result<Option<&Accounts>, SdkError> {
+        match cached(&self.accounts, || Accounts::read(admin)).await {
+            Err(SdkError::Refused(error)) if error.reason == Reason::PermissionDenied => Ok(None),
+            result => result.map(Some),
+        }
     }
 
     /// Returns the names of a tenant's objects of one kind. `admin` must be a client for that tenant.

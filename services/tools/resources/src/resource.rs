@@ -147,7 +147,7 @@ impl Resource {
             Spec::ServiceAccount(spec) => spec.canonical(&name, &tenant)?.into(),
             Spec::Grant(spec) => {
                 name = spec.name(&tenant)?;
-                GrantSpec::from_name(&tenant, &name).unwrap_or(spec).into()
+                GrantSpec { tenant: None, deletion_policy: None, ..spec }.into()
             }
         };
         if tenant == TenantName::system() {
@@ -169,13 +169,15 @@ impl Resource {
 
     /// Returns the objects that must exist before this one can be created.
     pub fn dependencies(&self) -> Vec<ObjectId> {
-        let (kind, names): (Kind, Vec<&String>) = match &self.spec {
+        let (kind, names): (Kind, Vec<&str>) = match &self.spec {
             Spec::Tenant(_) => return Vec::new(),
-            Spec::Schema(spec) => (Kind::Schema, spec.references.iter().map(|row| &row.subject).collect()),
-            Spec::Stream(spec) => (Kind::Stream, spec.dead_letters_of.iter().collect()),
-            Spec::Group(spec) => (Kind::Stream, vec![&spec.stream]),
+            Spec::Schema(spec) => {
+                (Kind::Schema, spec.references.iter().map(|row| row.subject.as_str()).collect())
+            }
+            Spec::Stream(spec) => (Kind::Stream, spec.dead_letters_of.as_deref().into_iter().collect()),
+            Spec::Group(spec) => (Kind::Stream, vec![spec.stream.as_str()]),
             Spec::ServiceAccount(_) => (Kind::Tenant, Vec::new()),
-            Spec::Grant(spec) => (Kind::ServiceAccount, spec.service_account.iter().collect()),
+            Spec::Grant(spec) => (Kind::ServiceAccount, spec.account().into_iter().collect()),
         };
         let objects = names.into_iter().map(|name| ObjectId::new(kind, &self.id.tenant, name));
         std::iter::once(ObjectId::of_tenant(&self.id.tenant)).chain(objects).collect()

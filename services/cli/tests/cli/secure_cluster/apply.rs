@@ -84,6 +84,7 @@ fn files_are_applied_compared_exported_and_pruned() {
         ("partitions: 8", "partitions: 2", 3, "cannot reduce the partitions"),
         ("integer", "string", 3, "the schema is incompatible"),
         ("{name: checkout,", "{name: admin,", 3, "has no home tenant"),
+        ("serviceAccount: checkout", "serviceAccount: admin", 3, "does not belong to tenant shop"),
         ("  stream: orders", "  stream: odrers", 2, "stream shop/odrers does not exist"),
     ] {
         let files = example().replace(correct, mistake) + &stream("new", "");

@@ -56,12 +56,12 @@ pub async fn publish(
     if status == previous {
         return Ok(());
     }
-    // A merge patch keeps the fields that it omits.
-    let mut fields = json!(status);
-    fields["nodes"] = json!(status.nodes);
-    fields["version"] = json!(status.version);
     // The UID keeps this status from reaching a resource that was recreated in the meantime.
-    let patch = Patch::Merge(json!({"metadata": {"uid": region.uid()}, "status": fields}));
+    let operations = json!([
+        {"op": "test", "path": "/metadata/uid", "value": region.uid()},
+        {"op": "add", "path": "/status", "value": status},
+    ]);
+    let patch = Patch::<()>::Json(serde_json::from_value(operations).map_err(kube::Error::SerdeError)?);
     let api = objects::api::<MeridianRegion>(&context.client, region);
     Box::pin(api.patch_status(&region.name_any(), &PatchParams::default(), &patch)).await.map(drop)
 }

@@ -1,6 +1,7 @@
 """Changes and failures of regions under load. No publisher may see an error, and no event may be lost."""
 
 import time
+from functools import partial
 
 from .. import installation
 from ..harness import NODE_IMAGE, Namespace, check, condition, is_ready, log, scenario, wait
@@ -30,6 +31,10 @@ def delete_pod(region: Region) -> None:
     region.namespace.delete("Pod", f"{region.name}-1")
     region.wait_ready(min_pods=2)
     check(claims == region.uids(CLAIM), "a volume was replaced together with its pod")
+
+
+def is_removed(region: Region, node: int) -> bool:
+    return node not in region.node_ids()
 
 
 def wait_until_deleted(region: Region, *kinds: str) -> None:
@@ -88,12 +93,14 @@ def lost_volume(namespace: Namespace) -> None:
     region = Region(namespace, deletionPolicy="Delete")
     load = Load(region)
     delete_pod(region)
-    # A claim is protected for as long as a pod uses it.
-    namespace.delete(CLAIM, "eu-1", wait_until_gone=False)
-    if namespace.find("Pod", "eu-1"):
-        namespace.delete("Pod", "eu-1", wait_until_gone=False)
-    region.wait_ready(min_pods=2, done=lambda: 1 not in region.node_ids())
-    region.check_members()
+    # A claim is protected for as long as a pod uses it, so the first node can still be drained.
+    for node, is_pod_deleted in [(1, False), (2, True)]:
+        namespace.delete(CLAIM, f"eu-{node}", wait_until_gone=False)
+        if is_pod_deleted:
+            namespace.delete("Pod", f"eu-{node}")
+        wait(f"node {node} is removed", partial(is_removed, region, node))
+        region.wait_ready(min_pods=3)
+        region.check_members()
     load.finish()
 
 
@@ -131,7 +138,7 @@ def bad_change(namespace: Namespace) -> None:
     load = Load(region)
     changes: list[tuple[dict[str, object], str]] = [
         ({"image": f"{NODE_IMAGE}-missing"}, "ErrImageNeverPull"),
-        ({"image": "busybox:local"}, "CrashLoopBackOff"),
+        ({"image": "busybox:local"}, "exited with code"),
         ({"config": "[no_such_section]\nkey = 1\n"}, "no_such_section"),
     ]
     for change, cause in changes:

@@ -105,6 +105,7 @@ impl ServiceAccountSpec {
 pub(crate) struct Accounts {
     descriptions: HashMap<String, String>,
     home_tenants: HashMap<String, String>,
+    /// Principals with a grant on the cluster, or on the system tenant, whose streams describe all tenants.
     cluster_wide: HashSet<String>,
 }
 
@@ -120,7 +121,7 @@ impl Accounts {
                 .map(|home| (home.principal, home.tenant))
                 .collect(),
             cluster_wide: grants
-                .filter(|grant| grant.resource == "cluster")
+                .filter(|grant| grant.resource == "cluster" || grant.resource.starts_with("system/"))
                 .map(|grant| grant.principal)
                 .collect(),
         })

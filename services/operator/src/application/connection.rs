@@ -18,7 +18,7 @@ use crate::region::crd::MeridianRegion;
 use crate::region::credentials::read_owner;
 use crate::region::render::KAFKA_PORT;
 
-/// A connection is replaced after this time, to pick up a new CA, key or listener.
+/// A connection is checked after this time, to pick up a new CA, key or listener.
 const CONNECTION_TTL: Duration = Duration::from_secs(30);
 /// For this time after a failed attempt, jobs fail at once, so that they do not delay those of other regions.
 const FAILURE_TTL: Duration = Duration::from_secs(3);
@@ -31,6 +31,7 @@ pub struct Connection {
     /// The expiry time that identifies the operator's API keys.
     pub key_marker: u64,
     pub settings: ClientSettings,
+    owner_key: String,
 }
 
 /// What an application needs to connect to a region, apart from its key.
@@ -64,10 +65,10 @@ impl Connections {
         {
             return result.clone();
         }
-        let result = tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(self.connect(region)))
+        let previous = slot.take().and_then(|(result, _)| result.ok());
+        let result = tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(self.connect(region, previous)))
             .await
             .unwrap_or_else(|_| Err(format!("no response within {CONNECT_TIMEOUT:?}; see its conditions")))
-            .map(Arc::new)
             .map_err(|cause| Failure::unavailable(format!("cannot connect to {region}: {cause}")));
         let ttl = if result.is_ok() { CONNECTION_TTL } else { FAILURE_TTL };
         *slot = Some((result.clone(), Instant::now() + ttl));
@@ -79,18 +80,13 @@ impl Connections {
         self.slots.lock().await.retain(|region, _| is_used(region));
     }
 
-    async fn connect(&self, key: &RegionKey) -> Result<Connection, String> {
+    /// Returns `previous` if it still works and is up to date, because it has a TLS connection for each tenant.
+    async fn connect(
+        &self,
+        key: &RegionKey,
+        previous: Option<Arc<Connection>>,
+    ) -> Result<Arc<Connection>, String> {
         let RegionKey { namespace, name } = key;
-        let client = client_for(&self.client, namespace, name).await.map_err(|error| error.to_string())?;
-        let options = ClientOptions {
-            attempt_timeout: REQUEST_TIMEOUT,
-            retry_for: REQUEST_TIMEOUT,
-            ..ClientOptions::default()
-        };
-        let client = client.with_options(options.clone()).map_err(|error| error.to_string())?;
-        let admin = client.admin();
-        admin.who_am_i().await.map_err(|error| error.to_string())?;
-
         let regions = Api::<MeridianRegion>::namespaced(self.client.clone(), namespace);
         let region =
             regions.get(name).await.map_err(|error| Failure::kubernetes("read it", &error).message)?;
@@ -100,11 +96,36 @@ impl Connections {
             region.spec.listeners.kafka.then(|| format!("{name}.{namespace}.svc:{KAFKA_PORT}"));
         let settings =
             ClientSettings { endpoint: owner.endpoint, ca: owner.ca_bundle, kafka_bootstrap_servers };
+        let connection = match previous {
+            Some(previous) if previous.settings == settings && previous.owner_key == owner.api_key => {
+                previous
+            }
+            _ => Arc::new(Box::pin(self.open(key, settings, owner.api_key)).await?),
+        };
+        connection.admin.who_am_i().await.map_err(|error| error.to_string())?;
+        Ok(connection)
+    }
+
+    async fn open(
+        &self,
+        key: &RegionKey,
+        settings: ClientSettings,
+        owner_key: String,
+    ) -> Result<Connection, String> {
+        let client =
+            client_for(&self.client, &key.namespace, &key.name).await.map_err(|error| error.to_string())?;
+        let options = ClientOptions {
+            attempt_timeout: REQUEST_TIMEOUT,
+            retry_for: REQUEST_TIMEOUT,
+            ..ClientOptions::default()
+        };
+        let client = client.with_options(options.clone()).map_err(|error| error.to_string())?;
         // By convention, the UID of this namespace identifies a Kubernetes cluster.
         let system = Api::<Namespace>::all(self.client.clone()).get_metadata("kube-system").await;
         let system =
             system.map_err(|error| Failure::kubernetes("read namespace kube-system", &error).message)?;
         let key_marker = keys::marker(&system.metadata.uid.unwrap_or_default());
-        Ok(Connection { cluster: Cluster::new(client, options), admin, key_marker, settings })
+        let admin = client.admin();
+        Ok(Connection { cluster: Cluster::new(client, options), admin, key_marker, settings, owner_key })
     }
 }

@@ -65,6 +65,15 @@ def ca_rotation(namespace: Namespace) -> None:
     check(running == containers(eu) | containers(us), "the rotation restarted a node")
 
 
+def expired_copy(certificate: str, key: str, authority: Object) -> str:
+    with tempfile.TemporaryDirectory() as folder:
+        leaf, ca = Path(folder, "leaf.pem"), Path(folder, "ca.pem")
+        leaf.write_text(certificate + key)
+        ca.write_text(authority["certificate"] + authority["key"])
+        request = run("openssl", "x509", "-x509toreq", f"-in={leaf}", f"-key={leaf}", "-copy_extensions=copy")
+        return run("openssl", "x509", "-req", f"-CA={ca}", "-days=0", "-copy_extensions=copy", stdin=request)
+
+
 @scenario
 def expired_certificates(namespace: Namespace) -> None:
     region = Region(namespace)
@@ -74,15 +83,13 @@ def expired_certificates(namespace: Namespace) -> None:
     running = containers(region)
 
     authority = json.loads(namespace.secret("eu-ca")["authorities.json"])["list"][0]
-    with tempfile.NamedTemporaryFile("w") as ca:
-        print(authority["certificate"], authority["key"], sep="", file=ca, flush=True)
-        for node in region.node_ids():
-            files = namespace.secret(f"eu-{node}-tls")
-            expired = {
-                name: run("openssl", "x509", "-CA", ca.name, "-days", "0", stdin=files[name])
-                for name in ("peer.crt", "server.crt")
-            }
-            api.request("PATCH", namespace.path("Secret", f"eu-{node}-tls"), {"stringData": expired})
+    for node in region.node_ids():
+        files = namespace.secret(f"eu-{node}-tls")
+        expired = {
+            f"{name}.crt": expired_copy(files[f"{name}.crt"], files[f"{name}.key"], authority)
+            for name in ("peer", "server")
+        }
+        api.request("PATCH", namespace.path("Secret", f"eu-{node}-tls"), {"stringData": expired})
     logs = [f"{namespace.path('Pod', name)}/log" for name in region.objects("Pod")]
     wait("every node has an expired certificate", lambda: all("expired" in api.text(path) for path in logs))
 

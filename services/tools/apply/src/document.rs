@@ -233,7 +233,13 @@ pub(crate) fn parse(text: &str) -> Contents {
         Ok(documents) => documents.into_iter().for_each(|document| document.add_to(&mut contents)),
         Err(error) => {
             let line = error.location().map_or(1, |location| location.line());
-            contents.faults.push((line, UserMessageFormatter.format_message(&error).into_owned()));
+            let fault = match error {
+                serde_saphyr::Error::InvalidScalar { ty: "u32" | "u64", .. } => {
+                    "invalid number: expected a whole number that is not negative or too large".to_owned()
+                }
+                _ => UserMessageFormatter.format_message(&error).into_owned(),
+            };
+            contents.faults.push((line, fault));
         }
     }
     contents
@@ -279,7 +285,7 @@ mod tests {
         for (correct, mistake, line, word) in [
             ("partitions", "partitons", 6, "partitons"),
             ("  partitions", "partitions", 6, "partitions"),
-            ("8", "many", 6, ""),
+            ("8", "many", 6, "whole number"),
             ("8\n", "8\n  partitions: 9\n", 7, "partitions"),
             ("name:", "nmae:", 4, "nmae"),
             ("MeridianStream", "MeridianSteam", 2, "MeridianStream"),

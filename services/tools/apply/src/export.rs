@@ -12,6 +12,7 @@ use meridian_types::{TenantName, counted, listed};
 use serde::Serialize;
 
 use crate::failure::to_failure;
+use crate::json_layout;
 
 /// Leaves room for a numeric suffix within Kubernetes' limit of 253 characters.
 const MAX_NAME_LENGTH: usize = 240;
@@ -115,6 +116,11 @@ fn to_yaml(resources: &[Resource]) -> Result<String, Failure> {
     let (mut documents, mut names) = (Vec::new(), HashSet::new());
     for resource in resources {
         let (id, mut spec) = (resource.id(), resource.spec().clone());
+        if let Spec::Schema(schema) = &mut spec
+            && let Some(text) = json_layout::indent(&schema.text)
+        {
+            schema.text = text;
+        }
         let base = kubernetes_name(id);
         let (mut name, mut number) = (base.clone(), 1);
         while !names.insert((id.kind, name.clone())) {

@@ -34,8 +34,9 @@ impl Problems {
     /// Fails with all problems, followed by `consequence`, and with the exit code of the first one.
     pub(crate) fn check(self, consequence: &str) -> Result<(), Failure> {
         let Some((_, first)) = self.0.first() else { return Ok(()) };
-        // An outage or a missing key fails every resource in the same way.
-        let is_one_cause = self.0.iter().all(|(_, failure)| failure.message == first.message);
+        // An outage or a missing key fails every resource in the same way. The request ID is on a later line.
+        let is_one_cause =
+            self.0.iter().all(|(_, failure)| failure.message.lines().next() == first.message.lines().next());
         let shown = if is_one_cause && first.exit_code != Exit::BadInput { 1 } else { MAX_PROBLEMS };
         let problems = self.0.iter().take(shown);
         let mut lines: Vec<String> =

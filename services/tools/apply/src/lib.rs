@@ -5,6 +5,7 @@ mod document;
 mod export;
 mod failure;
 mod files;
+mod json_layout;
 mod manifest;
 mod plan;
 mod prune;

@@ -12,6 +12,7 @@ use meridian_terminal::output;
 use similar::TextDiff;
 
 use crate::failure::Problems;
+use crate::json_layout;
 use crate::manifest::{Manifest, NOTHING_CHANGED};
 use crate::prune::is_protected;
 
@@ -173,9 +174,14 @@ fn describe_deletion(id: &ObjectId) -> String {
 
 fn describe_field(field: &FieldChange, is_new: bool) -> Vec<String> {
     let FieldChange { path, old, new } = field;
-    if [old, new].into_iter().flatten().any(|value| value.contains('\n')) {
+    if path == "text" || [old, new].into_iter().flatten().any(|value| value.contains('\n')) {
         let [old, new] = [old, new].map(|value| value.as_deref().unwrap_or_default());
-        let diff = TextDiff::from_lines(old, new).unified_diff().missing_newline_hint(false).to_string();
+        let [old, new] =
+            [old, new].map(|value| json_layout::indent(value).unwrap_or_else(|| value.to_owned()));
+        let diff = TextDiff::from_lines(old.as_str(), new.as_str())
+            .unified_diff()
+            .missing_newline_hint(false)
+            .to_string();
         let lines = diff.lines().filter(|line| !line.starts_with("@@")).map(|line| format!("      {line}"));
         return std::iter::once(format!("    {path}:")).chain(lines).collect();
     }

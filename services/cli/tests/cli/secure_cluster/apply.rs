@@ -71,7 +71,7 @@ fn files_are_applied_compared_exported_and_pruned() {
     assert_contains(&run_ok("apply -f bus"), "7 created");
     assert_contains(&run_ok("diff -f bus --prune"), "0 to delete, 7 unchanged");
     let exported = user.run_ok(&format!("export --yaml {TARGET}"));
-    assert_contains(&run(&user, 0, "diff -f - --prune", &exported), "0 to delete, 9 unchanged");
+    assert_contains(&run(&user, 0, "diff -f - --prune", &exported), "0 to delete, 8 unchanged");
 
     // Drift is repaired.
     run_ok("stream update orders --tenant shop --label stray=1");

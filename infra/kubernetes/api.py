@@ -3,7 +3,9 @@
 import http.client
 import json
 import os
+import select
 import ssl
+import threading
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -29,29 +31,39 @@ def _tls() -> ssl.SSLContext:
     return ssl.create_default_context(cafile=STATE / "ca.crt")
 
 
-def _send(method: str, path: str, body: Object | None = None) -> http.client.HTTPResponse:
-    connection = http.client.HTTPSConnection("10.88.0.1", 6443, context=_tls(), timeout=REQUEST_TIMEOUT_SECONDS)
+class _Connections(threading.local):
+    """One connection for each thread, because most of a request's CPU time would go to its TLS handshake."""
+
+    current: http.client.HTTPSConnection | None = None
+
+
+_connections = _Connections()
+
+
+def _send(method: str, path: str, body: Object | None = None) -> bytes:
+    connection, _connections.current = _connections.current, None
+    # An idle connection is readable only if the server has closed it.
+    if not connection or not connection.sock or select.select([connection.sock], [], [], 0)[0]:
+        connection = http.client.HTTPSConnection("10.88.0.1", 6443, context=_tls(), timeout=REQUEST_TIMEOUT_SECONDS)
     headers = {
         "Authorization": f"Bearer {(STATE / 'token').read_text().strip()}",
-        "Connection": "close",
         "Content-Type": "application/merge-patch+json" if method == "PATCH" else "application/json",
     }
     connection.request(method, path, None if body is None else json.dumps(body), headers)
     response = connection.getresponse()
+    content = response.read()
+    _connections.current = connection
     if response.status >= 300:
-        raise ApiError(response.status, response.read().decode())
-    return response
+        raise ApiError(response.status, content.decode())
+    return content
 
 
 def request(method: str, path: str, body: Object | None = None) -> Object:
-    with _send(method, path, body) as response:
-        result: Object = json.load(response)
-    return result
+    return dict(json.loads(_send(method, path, body)))
 
 
 def text(path: str) -> str:
-    with _send("GET", path) as response:
-        return response.read().decode(errors="replace")
+    return _send("GET", path).decode(errors="replace")
 
 
 def find(path: str) -> Object | None:

@@ -53,7 +53,7 @@ class Load:
         pipe = wait("the publisher reads its input", self._open_pipe)
         self._feeder = threading.Thread(target=self._feed, args=[pipe], daemon=True)
         self._feeder.start()
-        wait("the first event is stored", lambda: self._first in self._stored(self.region, "--until-caught-up"))
+        wait("the first event is stored", lambda: self._first in self._stored(self.region))
 
     def _open_pipe(self) -> int | None:
         pod = self.namespace.get("Pod", self._pod)
@@ -75,8 +75,8 @@ class Load:
         finally:
             os.close(pipe)
 
-    def _stored(self, region: Region, until: str) -> Counter[int]:
-        return Counter(map(int, region.meridian("consume", STREAM, "--tenant", self.tenant, until).split()))
+    def _stored(self, region: Region) -> Counter[int]:
+        return Counter(map(int, region.meridian("consume", STREAM, "--tenant", self.tenant, "--until-latest").split()))
 
     def stop(self) -> float:
         """Checks that the publisher saw no error. Returns its longest wait for an acknowledgement, in milliseconds."""
@@ -96,7 +96,7 @@ class Load:
         check(report["agree"] and len(report["regions"]) == len(regions), f"verify reports {report}")
         sent = Counter(range(self.sent))
         for region in regions:
-            stored = self._stored(region, "--until-latest")
+            stored = self._stored(region)
             lost, extra = sorted(sent - stored), sorted(stored - sent)
             check(stored == sent, f"region {region.name} lost events {lost}, and has events {extra} too often")
         log(f"all {self.sent} events are stored exactly once")

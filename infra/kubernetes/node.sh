@@ -5,7 +5,7 @@ here=$(cd "$(dirname "$0")" && pwd)
 cd "${MERIDIAN_KUBERNETES:?not set; run cluster.sh}"
 
 printf '127.0.0.1 localhost\n10.88.0.1 node\n' >hosts
-echo 'nameserver 10.88.0.1' >resolv.conf
+printf 'nameserver 10.88.0.1\nsearch cluster.local\noptions ndots:5\n' >resolv.conf
 "$here/guard.sh" apply
 "$here/guard.sh" verify
 # The folder is now a mount of its own.

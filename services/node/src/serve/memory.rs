@@ -9,7 +9,7 @@ use meridian_metadata::CatalogHandle;
 use meridian_metadata::catalog::Catalog;
 use meridian_transport::metrics::Metrics;
 
-use crate::config::{ByteSize, ClusterSize, MIN_MEMORY, NodeConfig};
+use crate::config::{ByteSize, ClusterSize, LimitsSection, MIN_MEMORY, NodeConfig};
 use crate::machine_memory;
 
 /// The memory that the node may use, or `None` if only the machine limits it.
@@ -34,9 +34,10 @@ pub(super) fn fit_to_configured_cluster(mut config: NodeConfig) -> NodeConfig {
 /// Fits the limits to the cluster's current size. Call this before the node opens its shards.
 pub(super) fn fit_to_current_cluster(config: &mut NodeConfig, catalog: &Catalog) {
     let Some(memory) = memory_limit(config) else { return };
+    let scalable = config.limits.scalable.clone();
     config.limits.scalable.freeze_link_credit();
     config.fit_limits(memory, cluster_size(config, catalog));
-    let lowered = config.limits.lowered_defaults().join(", ");
+    let lowered = LimitsSection { scalable, ..config.limits.clone() }.lowered_defaults().join(", ");
     if !lowered.is_empty() {
         tracing::info!(%memory, "lowered the default limits to suit the memory limit: {lowered}");
     }

@@ -4102,7 +4102,10 @@ type Shard struct {
 	// Last sequence number that the replica has applied.
 	Applied uint64 `protobuf:"varint,12,opt,name=applied,proto3" json:"applied,omitempty"`
 	// True if the replica's log is corrupt. A damaged replica does not take part in replication.
-	Damaged       bool `protobuf:"varint,13,opt,name=damaged,proto3" json:"damaged,omitempty"`
+	Damaged bool `protobuf:"varint,13,opt,name=damaged,proto3" json:"damaged,omitempty"`
+	// True if the responding node's replica leads the shard, or follows `leader` and has applied everything that the leader
+	// had when the replica began to follow it. Unset from release 0.2.0 and earlier.
+	CaughtUp      *bool `protobuf:"varint,14,opt,name=caught_up,json=caughtUp,proto3,oneof" json:"caught_up,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4224,6 +4227,13 @@ func (x *Shard) GetApplied() uint64 {
 func (x *Shard) GetDamaged() bool {
 	if x != nil {
 		return x.Damaged
+	}
+	return false
+}
+
+func (x *Shard) GetCaughtUp() bool {
+	if x != nil && x.CaughtUp != nil {
+		return *x.CaughtUp
 	}
 	return false
 }
@@ -5246,7 +5256,7 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\x12ListShardsResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\rR\x04node\x12\x16\n" +
 	"\x06region\x18\x02 \x01(\tR\x06region\x12*\n" +
-	"\x06shards\x18\x03 \x03(\v2\x12.meridian.v1.ShardR\x06shards\"\x84\x04\n" +
+	"\x06shards\x18\x03 \x03(\v2\x12.meridian.v1.ShardR\x06shards\"\xb4\x04\n" +
 	"\x05Shard\x12+\n" +
 	"\x06origin\x18\x01 \x01(\v2\x13.meridian.v1.OriginR\x06origin\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\rR\x06number\x12\x14\n" +
@@ -5261,7 +5271,8 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	" \x01(\x04R\bappended\x12\x1c\n" +
 	"\tcommitted\x18\v \x01(\x04R\tcommitted\x12\x18\n" +
 	"\aapplied\x18\f \x01(\x04R\aapplied\x12\x18\n" +
-	"\adamaged\x18\r \x01(\bR\adamaged\"b\n" +
+	"\adamaged\x18\r \x01(\bR\adamaged\x12 \n" +
+	"\tcaught_up\x18\x0e \x01(\bH\x02R\bcaughtUp\x88\x01\x01\"b\n" +
 	"\x04Role\x12\x14\n" +
 	"\x10ROLE_UNSPECIFIED\x10\x00\x12\x0f\n" +
 	"\vROLE_LEADER\x10\x01\x12\x11\n" +
@@ -5270,7 +5281,9 @@ const file_meridian_v1_cluster_proto_rawDesc = "" +
 	"\rROLE_NOT_HERE\x10\x04B\t\n" +
 	"\a_leaderB\n" +
 	"\n" +
-	"\b_learner\"\xe3\x01\n" +
+	"\b_learnerB\f\n" +
+	"\n" +
+	"_caught_up\"\xe3\x01\n" +
 	"\x0eAddNodeRequest\x12!\n" +
 	"\fcluster_uuid\x18\x01 \x01(\tR\vclusterUuid\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\rR\x04node\x12\x16\n" +

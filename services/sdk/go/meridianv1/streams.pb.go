@@ -210,6 +210,8 @@ type Stream struct {
 	// The `StreamSettings.cleanup_policy` that applies. A retention limit turns COMPACT into COMPACT_DELETE. Unspecified
 	// if the node is older than release 0.3.0.
 	EffectiveCleanupPolicy CleanupPolicy `protobuf:"varint,7,opt,name=effective_cleanup_policy,json=effectiveCleanupPolicy,proto3,enum=meridian.v1.CleanupPolicy" json:"effective_cleanup_policy,omitempty"`
+	// False if `SchemaService.GetStreamContract` would return an empty contract.
+	HasContract bool `protobuf:"varint,8,opt,name=has_contract,json=hasContract,proto3" json:"has_contract,omitempty"`
 	// The shards that store the stream, in each of its regions. Unset if these are the region's own shards, which are
 	// numbered from 0.
 	Shards *ShardRange `protobuf:"bytes,45,opt,name=shards,proto3" json:"shards,omitempty"`
@@ -296,6 +298,13 @@ func (x *Stream) GetEffectiveCleanupPolicy() CleanupPolicy {
 		return x.EffectiveCleanupPolicy
 	}
 	return CleanupPolicy_CLEANUP_POLICY_UNSPECIFIED
+}
+
+func (x *Stream) GetHasContract() bool {
+	if x != nil {
+		return x.HasContract
+	}
+	return false
 }
 
 func (x *Stream) GetShards() *ShardRange {
@@ -1798,7 +1807,7 @@ var File_meridian_v1_streams_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\n" +
-	"\x19meridian/v1/streams.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\xdb\x03\n" +
+	"\x19meridian/v1/streams.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\xfe\x03\n" +
 	"\x06Stream\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
 	"\x04name\x18\x02 \x01(\v2\x16.meridian.v1.StreamRefR\x04name\x127\n" +
@@ -1806,7 +1815,8 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\rcreated_at_ms\x18\x04 \x01(\x04R\vcreatedAtMs\x12\x18\n" +
 	"\aversion\x18\x05 \x01(\x04R\aversion\x12B\n" +
 	"\x1beffective_max_message_bytes\x18\x06 \x01(\x04H\x00R\x18effectiveMaxMessageBytes\x88\x01\x01\x12T\n" +
-	"\x18effective_cleanup_policy\x18\a \x01(\x0e2\x1a.meridian.v1.CleanupPolicyR\x16effectiveCleanupPolicy\x12/\n" +
+	"\x18effective_cleanup_policy\x18\a \x01(\x0e2\x1a.meridian.v1.CleanupPolicyR\x16effectiveCleanupPolicy\x12!\n" +
+	"\fhas_contract\x18\b \x01(\bR\vhasContract\x12/\n" +
 	"\x06shards\x18- \x01(\v2\x17.meridian.v1.ShardRangeR\x06shards\x123\n" +
 	"\aregions\x18. \x03(\v2\x19.meridian.v1.StreamRegionR\aregionsB\x1e\n" +
 	"\x1c_effective_max_message_bytes\"8\n" +

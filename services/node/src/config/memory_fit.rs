@@ -11,6 +11,9 @@ pub const MIN_MEMORY: ByteSize = ByteSize::from_mib(256);
 
 /// Defaults are lowered in steps of one part in this many.
 const SCALE_STEPS: u64 = 64;
+/// The share of the memory that lowered limits leave free, so that the bound still fits after a few nodes or shards are
+/// added.
+const HEADROOM_PERCENT: u64 = 10;
 
 /// A limit whose default depends on the available memory.
 #[derive(Debug)]
@@ -110,13 +113,16 @@ impl LimitsSection {
 }
 
 impl NodeConfig {
-    /// Lowers the scalable limits as little as possible so that the memory bound for a cluster of `size` is at most
-    /// `memory`. If the bound cannot fit, they end at their minimums. Never raises a limit.
+    /// If the memory bound for a cluster of `size` exceeds `memory`, lowers the scalable limits until it fits with some
+    /// headroom, or until they reach their minimums.
     pub(crate) fn fit_limits(&mut self, memory: ByteSize, size: ClusterSize) {
-        let limits = self.limits.clone();
-        for steps in (0..=SCALE_STEPS).rev() {
+        if self.memory_bound_for(size) <= memory {
+            return;
+        }
+        let (limits, target) = (self.limits.clone(), ByteSize(memory.0 / 100 * (100 - HEADROOM_PERCENT)));
+        for steps in (0..SCALE_STEPS).rev() {
             self.limits = limits.scaled(steps);
-            if self.memory_bound_for(size) <= memory {
+            if self.memory_bound_for(size) <= target {
                 return;
             }
         }
@@ -156,12 +162,13 @@ mod tests {
     }
 
     #[test]
-    fn bound_fits_and_uses_most_of_the_memory() {
+    fn bound_fits_with_headroom() {
         for (memory_mib, size) in
             [(1536, ONE_REGION), (2048, ONE_REGION), (4096, ONE_REGION), (3072, THREE_REGIONS)]
         {
             let bound_mib = fit("", memory_mib, size).memory_bound_for(size).0 >> 20;
-            assert!((memory_mib - 100..=memory_mib).contains(&bound_mib), "{bound_mib} of {memory_mib} MiB");
+            let target_mib = memory_mib * 9 / 10;
+            assert!((target_mib - 100..=target_mib).contains(&bound_mib), "{bound_mib} of {memory_mib} MiB");
         }
     }
 

@@ -378,6 +378,6 @@ async fn node_runs_with_limits_lowered_to_fit_its_memory() {
     let metrics = node.http_get("/metrics").await;
     let bound = metrics.lines().find_map(|line| line.strip_prefix("meridian_memory_bound_bytes "));
     let bound_mib = bound.unwrap().parse::<u64>().unwrap() >> 20;
-    assert!((1400..=1536).contains(&bound_mib), "{bound_mib} MiB");
+    assert!((1280..=1536).contains(&bound_mib), "{bound_mib} MiB");
     node.stop().await;
 }

@@ -1,5 +1,6 @@
 """Leader election between the operator's two replicas."""
 
+import json
 import os
 import signal
 import time
@@ -8,7 +9,8 @@ from pathlib import Path
 from .. import api, installation
 from ..harness import Namespace, check, collection, log, scenario, wait
 
-LEASE = f"/apis/coordination.k8s.io/v1/namespaces/{installation.NAMESPACE}/leases/meridian-operator"
+LEASES = f"/apis/coordination.k8s.io/v1/namespaces/{installation.NAMESPACE}/leases"
+LEASE = f"{LEASES}/meridian-operator"
 
 
 def holder() -> str:
@@ -50,11 +52,14 @@ def leader_election(namespace: Namespace) -> None:
     wait("the former leader has stopped", lambda: "lost the lease" in api.text(f"{pod_path(first)}/log"))
     check(holder() == second and pid == process_id(first), "the former leader took the lease back or exited")
 
-    seen = api.watch(LEASE.rpartition("/")[0], 20)
-    next(seen)
+    version = api.request("GET", LEASE)["metadata"]["resourceVersion"]
     api.request("DELETE", pod_path(second))
-    check(any("holderIdentity" not in lease["spec"] for lease in seen), "the leader did not release the lease")
-    third = wait_for_successor(second, "the lease was released")
+    third = wait_for_successor(second, "the leader was told to stop")
+    history = api.text(f"{LEASES}?watch=true&resourceVersion={version}&timeoutSeconds=1").splitlines()
+    check(
+        any("holderIdentity" not in json.loads(line)["object"]["spec"] for line in history),
+        "the lease was not released",
+    )
     check_reconciles(namespace, "after-shutdown")
 
     os.kill(process_id(third), signal.SIGKILL)

@@ -20,7 +20,7 @@ VERSION = tomllib.loads(Path("Cargo.toml").read_text())["workspace"]["package"][
 NODE_IMAGE = f"meridian:{VERSION}"
 SECRET_MOUNT_PATH = "/var/run/secrets/meridian"
 WAIT_TIMEOUT_SECONDS = 300
-POLL_INTERVAL_SECONDS = 0.3
+POLL_INTERVAL_SECONDS = 0.5
 
 SCENARIOS: dict[str, Callable[["Namespace"], None]] = {}
 

@@ -9,7 +9,7 @@ from .harness import Namespace, check, log, wait
 from .region import Region
 
 STREAM = "orders"
-EVENT_INTERVAL_SECONDS = 0.05
+EVENT_INTERVAL_SECONDS = 0.1
 MANIFESTS = f"""
 apiVersion: meridian.dev/v1alpha1
 kind: MeridianStream

@@ -57,11 +57,9 @@ impl Cluster<'_> {
     }
 
     fn remote_endpoints(self) -> Vec<String> {
-        self.join_endpoint
-            .map(str::to_owned)
-            .into_iter()
-            .chain(self.state.remote_endpoints.iter().cloned())
-            .collect()
+        let known = self.state.remote_endpoints.iter().map(String::as_str);
+        let others = known.filter(|endpoint| Some(*endpoint) != self.join_endpoint);
+        self.join_endpoint.into_iter().chain(others).map(str::to_owned).collect()
     }
 
     /// Returns a client for a change. It uses the region's members if they have a majority, or else the other regions.

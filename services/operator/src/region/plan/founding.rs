@@ -120,7 +120,7 @@ fn choose_founders(input: Input<'_>, first_id: u32) -> Plan {
         state.founders.push(id);
     }
     let reason = if state.joined_seed.is_some() { "Joining" } else { "Bootstrapping" };
-    let message = format!("the region starts with nodes {}", list(state.founders.iter().copied()));
+    let message = format!("allocated the node IDs {}", list(state.founders.iter().copied()));
     Plan::save(state, reason, message)
 }
 

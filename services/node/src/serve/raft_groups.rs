@@ -156,6 +156,7 @@ impl RaftGroups {
             node.region.clone(),
             placement.clone(),
             catalog.clone(),
+            node.client_request_dialer.clone(),
             clock.clone(),
         ));
         let bootstrap_plan = cluster_plan(&node.config, node.local_node.disk);

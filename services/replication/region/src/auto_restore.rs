@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 use futures::FutureExt as _;
 use futures::future::{join_all, select_ok};
 use meridian_metadata::catalog::{Catalog, Change, Command, NodeRow, PastIncarnation, RestoreRegion};
-use meridian_metadata::{CatalogHandle, PlacementHandle, Role};
+use meridian_metadata::{CatalogHandle, PeerChannels, PlacementHandle, Role};
 use meridian_types::{Clock, ClusterUuid, NodeId, RegionName, Seq, ShardId, listed};
 use meridian_wire::v1::cluster_service_client::ClusterServiceClient;
 use meridian_wire::{CLUSTER_METADATA_KEY, NODE_METADATA_KEY, v1};
 use tonic::Request;
-use tonic::transport::Endpoint;
+use tonic::transport::{Channel, Endpoint};
 
 use self::decision::{required_restore, required_shard_restore};
 use crate::region::Region;
@@ -38,6 +38,7 @@ pub async fn run_auto_restore(
     region_handle: Region,
     placement: PlacementHandle,
     catalog: CatalogHandle,
+    peers: Arc<dyn PeerChannels>,
     clock: Arc<dyn Clock>,
 ) {
     let mut ticks = tokio::time::interval(RESTORE_CHECK_INTERVAL);
@@ -63,11 +64,11 @@ pub async fn run_auto_restore(
         let result = if replaced_nodes.is_empty() {
             continue;
         } else if last_led_at.elapsed() >= LEADERLESS_TIMEOUT {
-            try_restore_region(&region, &placement, &catalog, &*clock).await
+            try_restore_region(&region, &placement, &catalog, &*peers, &*clock).await
         } else {
             let lost_nodes = down_since.iter().filter(|(_, since)| since.elapsed() >= LEADERLESS_TIMEOUT);
             let lost_nodes = lost_nodes.map(|(node, _)| *node).collect();
-            try_restore_shards(&region, &lost_nodes, &placement, &catalog, &*clock).await
+            try_restore_shards(&region, &lost_nodes, &placement, &catalog, &*peers, &*clock).await
         };
         if let Err(reason) = result
             && reason != last_logged_reason
@@ -83,6 +84,7 @@ async fn try_restore_region(
     region: &RegionName,
     placement: &PlacementHandle,
     catalog: &CatalogHandle,
+    peers: &dyn PeerChannels,
     clock: &dyn Clock,
 ) -> Result<(), String> {
     let state = catalog.state();
@@ -105,7 +107,7 @@ async fn try_restore_region(
     let restore_command =
         restore_command.ok_or("a restore is not needed: a majority of the region's voters still have their disks; start those nodes")?;
     tracing::warn!("most of the region's voting nodes have new disks; restoring the region automatically");
-    execute_restore(restore_command, &non_member_nodes, catalog, clock).await
+    execute_restore(restore_command, &non_member_nodes, catalog, peers, clock).await
 }
 
 /// Restores the region if the placement group has a majority but some shards' replica sets do not. Runs only on the
@@ -115,6 +117,7 @@ async fn try_restore_shards(
     lost_nodes: &BTreeSet<NodeId>,
     placement: &PlacementHandle,
     catalog: &CatalogHandle,
+    peers: &dyn PeerChannels,
     clock: &dyn Clock,
 ) -> Result<(), String> {
     if lost_nodes.is_empty()
@@ -131,7 +134,7 @@ async fn try_restore_shards(
         nodes = listed(&restore.voters),
         "most of a shard's replicas have new disks; restoring the region automatically"
     );
-    execute_restore(restore, &BTreeSet::new(), catalog, clock).await
+    execute_restore(restore, &BTreeSet::new(), catalog, peers, clock).await
 }
 
 /// Asks the region's nodes which data they still store, and then proposes the region's restore to the catalog.
@@ -139,6 +142,7 @@ async fn execute_restore(
     restore: RestoreRegion,
     non_member_nodes: &BTreeSet<NodeId>,
     catalog: &CatalogHandle,
+    peers: &dyn PeerChannels,
     clock: &dyn Clock,
 ) -> Result<(), String> {
     if let Some((node, witness)) =
@@ -150,7 +154,7 @@ async fn execute_restore(
     }
     let state = catalog.state();
     let (past_incarnations, unreachable_nodes) =
-        survey_surviving_data(&state, &restore, non_member_nodes, NODE_RESPONSE_TIMEOUT).await;
+        survey_surviving_data(&state, &restore, non_member_nodes, peers, NODE_RESPONSE_TIMEOUT).await;
     if !unreachable_nodes.is_empty() {
         return Err(format!(
             "nodes {} are unreachable and may have events that no other node has; start those nodes, or \
@@ -174,12 +178,14 @@ pub async fn survey_surviving_data(
     catalog_state: &Catalog,
     restore: &RestoreRegion,
     non_member_nodes: &BTreeSet<NodeId>,
+    peers: &dyn PeerChannels,
     timeout: Duration,
 ) -> (Vec<PastIncarnation>, Vec<NodeId>) {
     let candidates = catalog_state.nodes_to_query(restore, non_member_nodes);
-    let responses =
-        join_all(candidates.iter().map(|node| query_node_shards(catalog_state.cluster(), node, timeout)))
-            .await;
+    let responses = join_all(
+        candidates.iter().map(|node| query_node_shards(catalog_state.cluster(), node, peers, timeout)),
+    )
+    .await;
     let mut unreachable_nodes = Vec::new();
     let mut reports = Vec::new();
     for (node, response) in candidates.iter().zip(responses) {
@@ -234,40 +240,46 @@ fn summarise_past_shards(
     origins.map(|(origin, shards)| PastIncarnation::from_reports(origin, shards, &reports)).collect()
 }
 
-/// Lists a node's shards, or returns `None` if it does not respond. Tries both its peer and client address, because
-/// older nodes respond only on the latter.
+/// Lists a node's shards, or returns `None` if it does not respond. Without TLS, it tries both the node's peer and client
+/// address, because older nodes respond only on the latter.
 async fn query_node_shards(
     cluster: Option<ClusterUuid>,
     node: &NodeRow,
+    peers: &dyn PeerChannels,
     timeout: Duration,
 ) -> Option<v1::ListShardsResponse> {
-    let responses = [&node.peer_address, &node.client_address]
-        .map(|address| list_shards_at(cluster, node.id, address).boxed());
+    // Only the peer channel has this node's certificate.
+    let mut channels: Vec<Channel> = peers.channel(node.id).into_iter().collect();
+    for address in [&node.peer_address, &node.client_address] {
+        if address.starts_with("http://") {
+            channels.extend(Endpoint::from_shared(address.clone()).map(|endpoint| endpoint.connect_lazy()));
+        }
+    }
+    if channels.is_empty() {
+        return None;
+    }
+    let responses: Vec<_> =
+        channels.into_iter().map(|channel| list_shards_on(cluster, node.id, channel).boxed()).collect();
     let response = tokio::time::timeout(timeout, select_ok(responses)).await;
     response.ok()?.ok().map(|(response, _)| response)
 }
 
-async fn list_shards_at(
+async fn list_shards_on(
     cluster: Option<ClusterUuid>,
     node: NodeId,
-    address: &str,
+    channel: Channel,
 ) -> Result<v1::ListShardsResponse, String> {
-    let error_to_string = |error: &dyn std::error::Error| error.to_string();
-    let endpoint = Endpoint::from_shared(address.to_owned()).map_err(|error| error_to_string(&error))?;
-    let channel = endpoint.connect().await.map_err(|error| error_to_string(&error))?;
     let mut request = Request::new(v1::ListShardsRequest { durable: true });
     let cluster = cluster.map(|cluster| cluster.to_string()).unwrap_or_default();
     for (key, header_value) in [(NODE_METADATA_KEY, node.0.to_string()), (CLUSTER_METADATA_KEY, cluster)] {
         let header_value = header_value.try_into().map_err(|_| format!("invalid header {key}"))?;
         request.metadata_mut().insert(key, header_value);
     }
-    let response = ClusterServiceClient::new(channel)
-        .list_shards(request)
-        .await
-        .map_err(|error| error_to_string(&error))?;
+    let response =
+        ClusterServiceClient::new(channel).list_shards(request).await.map_err(|error| error.to_string())?;
     // Ignore the response if the address leads to another node.
     let response = Some(response.into_inner()).filter(|response| response.node == node.0);
-    response.ok_or_else(|| format!("{address} points to a different node"))
+    response.ok_or_else(|| format!("the address of node {node} points to a different node"))
 }
 
 #[cfg(test)]

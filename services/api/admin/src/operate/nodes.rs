@@ -250,7 +250,8 @@ impl Admin {
         // Ask the nodes again which of the region's data has survived, because this node may reach more nodes than the
         // client did.
         let (surveyed_incarnations, _) =
-            survey_surviving_data(&state, &restore_command, &BTreeSet::new(), timeout / 4).await;
+            survey_surviving_data(&state, &restore_command, &BTreeSet::new(), self.channels(), timeout / 4)
+                .await;
         let restore_command = RestoreRegion {
             past_incarnations: merge_past_incarnations(
                 restore_command.past_incarnations,

@@ -4,10 +4,14 @@
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
+use meridian_resources::Kind;
+
 use super::item::Key;
 
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(500);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
+/// Tenants are few, and all their resources wait for them while a region starts.
+const MAX_TENANT_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// When a resource's job runs again, if nothing changes before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,7 +93,8 @@ impl Queue {
             Next::After(delay) => delay,
             Next::Retry => {
                 self.failures.insert(key.clone(), failures.saturating_add(1));
-                MIN_RETRY_DELAY.saturating_mul(2_u32.saturating_pow(failures)).min(MAX_RETRY_DELAY)
+                let limit = if key.kind == Kind::Tenant { MAX_TENANT_RETRY_DELAY } else { MAX_RETRY_DELAY };
+                MIN_RETRY_DELAY.saturating_mul(2_u32.saturating_pow(failures)).min(limit)
             }
         };
         self.due.insert(key.clone(), now + delay);
@@ -103,8 +108,6 @@ impl Queue {
 
 #[cfg(test)]
 mod tests {
-    use meridian_resources::Kind;
-
     use super::*;
 
     fn key(name: &str) -> Key {

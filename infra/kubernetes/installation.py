@@ -6,7 +6,7 @@ from pathlib import Path
 
 from . import api
 from .api import Object
-from .harness import NODE_IMAGE, VERSION, check, collection, log, run
+from .harness import NODE_IMAGE, VERSION, check, collection, log, run, wait
 
 NAMESPACE = "meridian"
 RELEASE = "meridian"
@@ -42,7 +42,8 @@ def install() -> None:
 
 def uninstall() -> None:
     log("uninstalling the chart")
-    run("helm", "uninstall", RELEASE, "--namespace", NAMESPACE, "--wait", "--cascade", "foreground")
+    run("helm", "uninstall", RELEASE, "--namespace", NAMESPACE)
+    wait("the operator has stopped", lambda: not pods())
 
 
 def reinstall() -> None:

@@ -184,4 +184,3 @@ def delete_everything(namespace: Namespace) -> None:
     Region(namespace, "us", nodes=1, replicationFactor=1, join={"secretName": "eu-join"}).wait_ready()
     namespace.remove()
     installation.uninstall()
-    check(not installation.pods(), "the operator still runs")

@@ -44,6 +44,8 @@ def uninstall() -> None:
     log("uninstalling the chart")
     run("helm", "uninstall", RELEASE, "--namespace", NAMESPACE)
     wait("the operator has stopped", lambda: not pods())
+    # The leader loses its permissions before it can release the Lease, which would delay the next installation.
+    run("kubectl", "delete", "lease", "meridian-operator", "--namespace", NAMESPACE, "--ignore-not-found")
 
 
 def reinstall() -> None:

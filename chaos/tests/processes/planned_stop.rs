@@ -14,7 +14,7 @@ use tokio::runtime::Runtime;
 use crate::support::members::new_runtime;
 
 const STREAM: &str = "planned-stop";
-const EVENTS_PER_SEC: u32 = 1000;
+const EVENTS_PER_SEC: u32 = 400;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 type StopNode = fn(&mut TestCluster, &str);

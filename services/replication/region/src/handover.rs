@@ -107,9 +107,9 @@ impl Region {
             .collect()
     }
 
-    /// Whether another node is reachable and is not stopping.
+    /// Whether another node is connected and is not stopping. As for the driver, late heartbeats do not disqualify it.
     fn keeps_running(&self, node: NodeId) -> bool {
-        self.is_responsive(node)
+        self.is_live(node)
             && !self.0.stop_states.is_stopping(node)
             && self.0.connection(node).is_some_and(|connection| connection.is_connected())
     }

@@ -291,7 +291,7 @@ impl Region {
     }
 
     /// Whether a node has missed fewer than [`MAX_MISSED_HEARTBEATS`] heartbeats.
-    pub(crate) fn is_responsive(&self, node: NodeId) -> bool {
+    fn is_responsive(&self, node: NodeId) -> bool {
         self.heartbeat_age(node)
             .is_some_and(|age| age < MAX_MISSED_HEARTBEATS * self.0.config.heartbeat_interval)
     }

@@ -3,11 +3,13 @@
 //! All defaults shrink by the same factor, each to no less than the minimum at which the node still accepts the largest
 //! batch. A limit that `node.toml` sets is never changed.
 
-use super::validate::MIN_IN_FLIGHT_BYTES;
 use super::{ByteSize, ClusterSize, LimitsSection, NodeConfig};
 
 /// The least memory with which a lightly loaded node runs.
 pub const MIN_MEMORY: ByteSize = ByteSize::from_mib(256);
+/// The minimum value of each in-flight byte limit. A limit must fit the largest batch, or that batch could never be
+/// published.
+pub(super) const MIN_IN_FLIGHT_BYTES: u64 = 16 << 20;
 
 /// Defaults are lowered in steps of one part in this many.
 const SCALE_STEPS: u64 = 64;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use meridian_types::limits::SHARDS;
 use meridian_wire::endpoint_host;
 
+use super::memory_fit::MIN_IN_FLIGHT_BYTES;
 use super::wan_table::WanError;
 use super::{ConfigError, MIN_MEMORY, NodeConfig, Span};
 
@@ -14,9 +15,6 @@ use super::{ConfigError, MIN_MEMORY, NodeConfig, Span};
 const MIN_VOLUME_FILE_BYTES: u64 = 16 << 20;
 const MIN_RETENTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_WRITE_ROUND_BYTES: u64 = 64 << 10;
-/// The minimum value of each in-flight byte limit. A limit must fit the largest batch, or that batch could never be
-/// published.
-pub(super) const MIN_IN_FLIGHT_BYTES: u64 = 16 << 20;
 /// The smallest flow-control window that can be configured, which is HTTP/2's default window.
 const MIN_FLOW_WINDOW_BYTES: u64 = 64 << 10;
 const MAX_FLOW_WINDOW_BYTES: u64 = (1 << 31) - 1;

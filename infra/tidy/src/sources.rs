@@ -24,7 +24,7 @@ const OPERATOR_LOG_MACROS: [&str; 3] = ["tracing::info!(", "tracing::warn!(", "t
 pub const PURE_CORES: &[&str] = &[
     "services/operator/src/region/plan",
     "services/operator/src/region/certificates/plan",
-    "services/operator/src/election",
+    "services/operator/src/lease",
     "services/log/storage/src/writer/pacer",
     "services/log/shard/src/replica",
     "services/log/shard/src/invariants",

@@ -11,14 +11,14 @@ mod health;
 mod input;
 mod loss;
 mod membership;
+#[cfg(test)]
+mod model_tests;
 mod pods;
 mod records;
 mod rollout;
 mod step;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod tests_model;
 
 pub use input::Input;
 pub use step::{Action, Plan, ReplicaMove, Step};

@@ -2,7 +2,7 @@
 
 use rand::RngExt as _;
 
-use super::tests_model::{BAD_IMAGE, World};
+use super::model_tests::{BAD_IMAGE, World};
 use super::{Action, Plan, Step, plan};
 use crate::region::crd::NodeState;
 use crate::region::observation::{

@@ -46,7 +46,9 @@ def simultaneous_regions(namespace: Namespace) -> None:
     regions += [Region(namespace, name, join={"secretName": "eu-join"}, **small) for name in ("us", "ap")]
     for region in regions:
         region.wait_ready()
-    Region(namespace, "twin", regionName="us", join={"secretName": "eu-join"}, **small).wait_not_ready("RegionNameTaken")
+    Region(namespace, "twin", regionName="us", join={"secretName": "eu-join"}, **small).wait_not_ready(
+        "RegionNameTaken"
+    )
 
     # Argo CD deletes in the foreground, so the garbage collector deletes the pods first.
     run("kubectl", "delete", "--namespace", namespace.name, KIND, "--all", "--cascade=foreground", "--wait=false")

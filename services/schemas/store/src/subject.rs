@@ -1,6 +1,5 @@
 //! Subject names and their contexts.
 
-use std::borrow::Borrow;
 use std::fmt;
 use std::sync::Arc;
 
@@ -39,6 +38,11 @@ impl Subject {
         Ok(Self(qualified.into()))
     }
 
+    /// A position in the order of subjects, which need not be a valid name.
+    pub(crate) fn range_bound(text: &str) -> Self {
+        Self(text.into())
+    }
+
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -50,12 +54,6 @@ impl Subject {
     /// The name without the context.
     pub fn name(&self) -> &str {
         split_context(&self.0).1
-    }
-}
-
-impl Borrow<str> for Subject {
-    fn borrow(&self) -> &str {
-        &self.0
     }
 }
 

@@ -3,7 +3,7 @@
 //! A schema is stored for as long as a version has it. A version is stored for as long as another one references it.
 
 use std::collections::BTreeSet;
-use std::ops::Bound;
+use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 
 use meridian_types::{StreamId, TenantId, Timestamp};
@@ -21,15 +21,17 @@ type Versions<K> = Map<K, Arc<Version>>;
 
 /// One tenant's part of the registry. Lookups include soft-deleted versions unless they say otherwise, because retained
 /// events may still use them.
+///
+/// The indexes have composite keys, because nested maps need twice the memory for a subject with one version.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TenantSchemas {
-    subjects: Map<Subject, Versions<u32>>,
+    versions_by_subject: Versions<VersionKey>,
     contexts: Map<Arc<str>, Context>,
     /// Schemas by GUID and by fingerprint, which are equal unless the GUID was imported. Ordered by revision.
     schemas_by_digest: Map<Digest, Vec<Arc<StoredSchema>>>,
     versions_by_revision: Versions<u64>,
     /// For each referenced version, the versions that reference it, by revision.
-    referrers: Map<VersionKey, Versions<u64>>,
+    referrers: Versions<(VersionKey, u64)>,
     settings: Map<String, v1::SchemaSettings>,
     contracts: Map<StreamId, Arc<v1::StreamContract>>,
     stored_bytes: usize,
@@ -39,12 +41,12 @@ pub struct TenantSchemas {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Context {
     max_id: u32,
-    versions_by_id: Map<u32, Versions<VersionKey>>,
+    versions_by_id: Versions<(u32, VersionKey)>,
 }
 
 impl TenantSchemas {
     pub fn schema(&self, context: &str, id: u32) -> Option<&Arc<StoredSchema>> {
-        self.versions_of_id(context, id)?.first().map(|(_, version)| &version.schema)
+        self.versions_with_id(context, id).next().map(|version| &version.schema)
     }
 
     /// Finds a schema in any context. If several contexts have it, returns the one in `preferred_context`.
@@ -85,8 +87,15 @@ impl TenantSchemas {
     }
 
     /// Iterates over the subjects in name order, starting at `start`.
-    pub fn subjects_from<'a>(&'a self, start: &'a str) -> impl Iterator<Item = &'a Subject> {
-        self.subjects.range::<str, _>((Bound::Included(start), Bound::Unbounded)).map(|(subject, _)| subject)
+    pub fn subjects_from<'a>(&'a self, start: &str) -> impl Iterator<Item = &'a Subject> + use<'a> {
+        let first_from = |bound: Bound<VersionKey>| {
+            let mut versions = self.versions_by_subject.range::<VersionKey, _>((bound, Bound::Unbounded));
+            versions.next().map(|((subject, _), _)| subject)
+        };
+        let first = first_from(Bound::Included((Subject::range_bound(start), 0)));
+        std::iter::successors(first, move |subject| {
+            first_from(Bound::Excluded(((*subject).clone(), u32::MAX)))
+        })
     }
 
     /// Iterates over a subject's versions in ascending order.
@@ -94,11 +103,11 @@ impl TenantSchemas {
         &'a self,
         subject: &Subject,
     ) -> impl DoubleEndedIterator<Item = &'a Arc<Version>> + use<'a> {
-        self.subjects.get(subject).into_iter().flat_map(|versions| versions.values())
+        versions_in(&self.versions_by_subject, (subject.clone(), 0)..=(subject.clone(), u32::MAX))
     }
 
     pub fn version(&self, subject: &Subject, number: u32) -> Option<&Arc<Version>> {
-        self.subjects.get(subject)?.get(&number)
+        self.versions_by_subject.get(&(subject.clone(), number))
     }
 
     /// The subject's highest version that is not soft-deleted.
@@ -156,13 +165,9 @@ impl TenantSchemas {
         subject: &Subject,
         id: u32,
     ) -> impl Iterator<Item = &'a Arc<Version>> + use<'a> {
-        let keys = (subject.clone(), 0)..=(subject.clone(), u32::MAX);
-        let versions = self.versions_of_id(subject.context(), id);
-        versions
-            .map(|versions| versions.range::<VersionKey, _>(keys))
-            .into_iter()
-            .flatten()
-            .map(|(_, version)| version)
+        let keys = (id, (subject.clone(), 0))..=(id, (subject.clone(), u32::MAX));
+        let context = self.contexts.get(subject.context());
+        context.map(|context| versions_in(&context.versions_by_id, keys)).into_iter().flatten()
     }
 
     /// Iterates over the versions that have a schema, ordered by subject and version.
@@ -170,17 +175,23 @@ impl TenantSchemas {
         &'a self,
         schema: &StoredSchema,
     ) -> impl Iterator<Item = &'a Arc<Version>> + use<'a> {
-        self.versions_of_id(&schema.context, schema.id).into_iter().flat_map(|versions| versions.values())
+        self.versions_with_id(&schema.context, schema.id)
     }
 
-    fn versions_of_id(&self, context: &str, id: u32) -> Option<&Versions<VersionKey>> {
-        self.contexts.get(context)?.versions_by_id.get(&id)
+    fn versions_with_id<'a>(
+        &'a self,
+        context: &str,
+        id: u32,
+    ) -> impl Iterator<Item = &'a Arc<Version>> + use<'a> {
+        let keys = (id, (Subject::range_bound(""), 0))..;
+        let versions = self.contexts.get(context).map(|context| versions_in(&context.versions_by_id, keys));
+        versions.into_iter().flatten().take_while(move |version| version.schema.id == id)
     }
 
     /// Iterates over the versions whose schemas reference `version`, oldest first.
     pub fn referrers<'a>(&'a self, version: &Version) -> impl Iterator<Item = &'a Arc<Version>> + use<'a> {
-        let referrers = self.referrers.get(&(version.subject.clone(), version.number));
-        referrers.into_iter().flat_map(|versions| versions.values())
+        let target = (version.subject.clone(), version.number);
+        versions_in(&self.referrers, (target.clone(), 0)..=(target, u64::MAX))
     }
 
     /// Returns the schemas that `references` lead to, directly or indirectly, with the names by which they are
@@ -255,15 +266,15 @@ impl TenantSchemas {
                 schemas.insert(position, Arc::clone(schema));
             });
         }
+        let key = (version.subject.clone(), version.number);
         if let Some(context) = self.contexts.get_mut(&*schema.context) {
-            let key = (version.subject.clone(), version.number);
-            insert_nested(&mut context.versions_by_id, schema.id, key, &version);
+            context.versions_by_id.insert_mut((schema.id, key.clone()), Arc::clone(&version));
         }
         for reference in &schema.references {
             let target = (reference.subject.clone(), reference.version);
-            insert_nested(&mut self.referrers, target, version.revision, &version);
+            self.referrers.insert_mut((target, version.revision), Arc::clone(&version));
         }
-        insert_nested(&mut self.subjects, version.subject.clone(), version.number, &version);
+        self.versions_by_subject.insert_mut(key, Arc::clone(&version));
         self.versions_by_revision.insert_mut(version.revision, Arc::clone(&version));
         self.stored_bytes += version.stored_bytes();
     }
@@ -271,9 +282,9 @@ impl TenantSchemas {
     /// Removes a stored version, and its schema if no other version has it.
     pub(crate) fn remove(&mut self, version: &Version) {
         let schema = &version.schema;
+        let key = (version.subject.clone(), version.number);
         if let Some(context) = self.contexts.get_mut(&*schema.context) {
-            let key = (version.subject.clone(), version.number);
-            remove_nested(&mut context.versions_by_id, &schema.id, &key);
+            context.versions_by_id.remove_mut(&(schema.id, key.clone()));
         }
         if self.schema(&schema.context, schema.id).is_none() {
             self.stored_bytes -= schema.stored_bytes();
@@ -281,9 +292,9 @@ impl TenantSchemas {
         }
         for reference in &schema.references {
             let target = (reference.subject.clone(), reference.version);
-            remove_nested(&mut self.referrers, &target, &version.revision);
+            self.referrers.remove_mut(&(target, version.revision));
         }
-        remove_nested(&mut self.subjects, &version.subject, &version.number);
+        self.versions_by_subject.remove_mut(&key);
         self.versions_by_revision.remove_mut(&version.revision);
         self.stored_bytes -= version.stored_bytes();
     }
@@ -398,24 +409,9 @@ impl TenantSchemas {
     }
 }
 
-fn insert_nested<O: Ord + Clone, I: Ord>(
-    map: &mut Map<O, Versions<I>>,
-    outer_key: O,
-    inner_key: I,
-    version: &Arc<Version>,
-) {
-    if let Some(versions) = map.get_mut(&outer_key) {
-        versions.insert_mut(inner_key, Arc::clone(version));
-    } else {
-        map.insert_mut(outer_key, Map::new_sync().insert(inner_key, Arc::clone(version)));
-    }
-}
-
-/// Removes an entry, and its inner map if that becomes empty.
-fn remove_nested<O: Ord + Clone, I: Ord>(map: &mut Map<O, Versions<I>>, outer_key: &O, inner_key: &I) {
-    let Some(versions) = map.get_mut(outer_key) else { return };
-    versions.remove_mut(inner_key);
-    if versions.is_empty() {
-        map.remove_mut(outer_key);
-    }
+fn versions_in<K: Ord, R: RangeBounds<K>>(
+    index: &Versions<K>,
+    keys: R,
+) -> impl DoubleEndedIterator<Item = &Arc<Version>> {
+    index.range::<K, R>(keys).map(|(_, version)| version)
 }

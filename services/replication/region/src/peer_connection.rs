@@ -15,7 +15,7 @@ use meridian_types::NodeId;
 use meridian_wire::v1::region_service_client::RegionServiceClient;
 use meridian_wire::{encode_grpc_frame, v1};
 use rand::RngExt as _;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tonic::{Request, Status, Streaming};
 
@@ -30,6 +30,9 @@ pub(crate) const STREAMS_PER_PEER: usize = 2;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const MIN_RECONNECT_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_RECONNECT_BACKOFF: Duration = Duration::from_secs(1);
+/// The part of a backoff that is never skipped, so that nodes whose handshakes fail cannot make each other redial in a
+/// tight loop.
+const MIN_REDIAL_DELAY: Duration = Duration::from_millis(25);
 
 /// A change in the state of a peer connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +56,8 @@ struct SendQueue {
 /// A stream of control messages or bulk data to another node of the region. It reconnects automatically.
 pub(crate) struct MessageStream {
     send_queue_rx: watch::Receiver<Option<SendQueue>>,
+    /// Ends the current reconnect backoff early, or the next one if the stream is not waiting.
+    skip_backoff: Arc<Notify>,
     task: JoinHandle<()>,
 }
 
@@ -118,6 +123,13 @@ impl PeerConnection {
         Some(current_session.connection_generation)
     }
 
+    /// Makes disconnected streams redial without waiting for their backoff. Call it when the node is known to be up.
+    /// The backoff can exceed the time that a new placement driver on that node waits for this node's first heartbeat.
+    pub fn skip_backoff(&self) {
+        self.control_stream.skip_backoff.notify_one();
+        self.bulk_stream.skip_backoff.notify_one();
+    }
+
     /// Whether the bulk stream is connected.
     pub fn is_connected(&self) -> bool {
         self.bulk_stream.send_queue_rx.borrow().is_some()
@@ -127,8 +139,9 @@ impl PeerConnection {
 impl MessageStream {
     fn new(connector: &Connector, node: NodeId, queue_len: usize) -> Self {
         let (session_tx, send_queue_rx) = watch::channel(None);
-        let task = tokio::spawn(run(connector.clone(), node, queue_len, session_tx));
-        Self { send_queue_rx, task }
+        let skip_backoff = Arc::new(Notify::new());
+        let task = tokio::spawn(run(connector.clone(), node, queue_len, session_tx, skip_backoff.clone()));
+        Self { send_queue_rx, skip_backoff, task }
     }
 }
 
@@ -137,6 +150,7 @@ async fn run(
     node: NodeId,
     send_queue_capacity: usize,
     session_tx: watch::Sender<Option<SendQueue>>,
+    skip_backoff: Arc<Notify>,
 ) {
     let mut consecutive_failures = 0u32;
     for connection_generation in 1.. {
@@ -168,8 +182,9 @@ async fn run(
         (connector.on_event)(node, PeerEvent::Broken);
         let backoff_ceiling = MAX_RECONNECT_BACKOFF
             .min(MIN_RECONNECT_BACKOFF * 2u32.saturating_pow(consecutive_failures.min(6)));
-        let backoff = rand::rng().random_range(MIN_RECONNECT_BACKOFF / 2..=backoff_ceiling);
-        tokio::time::sleep(backoff).await;
+        let backoff = rand::rng().random_range(MIN_REDIAL_DELAY..=backoff_ceiling);
+        tokio::time::sleep(MIN_REDIAL_DELAY).await;
+        let _ = tokio::time::timeout(backoff.saturating_sub(MIN_REDIAL_DELAY), skip_backoff.notified()).await;
     }
 }
 
@@ -285,4 +300,75 @@ async fn handshake(
         return Err(format!("its address leads to node {}", peer_hello.identity.node));
     }
     Ok(responses)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use futures::future::BoxFuture;
+    use meridian_types::{Boot, ClusterUuid, DiskUuid, Incarnation};
+    use tokio::time::sleep;
+    use tonic::transport::Channel;
+
+    use super::*;
+    use crate::tests_support::region_name;
+
+    /// Counts dials, and fails each one.
+    #[derive(Default)]
+    struct FailingDialer(AtomicUsize);
+
+    impl FailingDialer {
+        fn take_dial_count(&self) -> usize {
+            self.0.swap(0, Ordering::Relaxed)
+        }
+    }
+
+    impl Dialer for FailingDialer {
+        fn dial(&self, _: NodeId) -> BoxFuture<'static, Result<Channel, String>> {
+            self.0.fetch_add(1, Ordering::Relaxed);
+            Box::pin(std::future::ready(Err("connection refused".to_owned())))
+        }
+    }
+
+    fn connect_to_unreachable_node() -> (PeerConnection, Arc<FailingDialer>) {
+        let dialer = Arc::new(FailingDialer::default());
+        let connector = Connector {
+            identity: NodeIdentity {
+                cluster: ClusterUuid::default(),
+                region: region_name("us"),
+                node: NodeId(1),
+                disk: DiskUuid::default(),
+                boot_count: Boot(1),
+                incarnation: Incarnation(1),
+            },
+            dialer: dialer.clone(),
+            peer_validator: Arc::new(|_: &PeerHello| Ok(())),
+            on_event: Arc::new(|_, _| {}),
+        };
+        (PeerConnection::new(&connector, NodeId(2)), dialer)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn both_streams_redial_when_backoff_is_skipped() {
+        let (connection, dialer) = connect_to_unreachable_node();
+        // Repeat, because a random backoff may end in time by chance.
+        for _ in 0..20 {
+            sleep(10 * MAX_RECONNECT_BACKOFF).await;
+            dialer.take_dial_count();
+            connection.skip_backoff();
+            sleep(2 * MIN_REDIAL_DELAY).await;
+            assert!(dialer.take_dial_count() >= STREAMS_PER_PEER);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn skipping_backoff_keeps_minimum_delay() {
+        let (connection, dialer) = connect_to_unreachable_node();
+        for _ in 0..10 {
+            connection.skip_backoff();
+            sleep(Duration::from_millis(1)).await;
+        }
+        assert_eq!(dialer.take_dial_count(), STREAMS_PER_PEER);
+    }
 }

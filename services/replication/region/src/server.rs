@@ -67,6 +67,9 @@ impl v1::region_service_server::RegionService for RegionServer {
         let _ = responses.send(Ok(self.0.0.identity.to_hello())).await;
         let region = self.0.clone();
         region.0.inbound_streams.increment(node);
+        if let Some(connection) = region.0.connection(node) {
+            connection.skip_backoff();
+        }
         tokio::spawn(async move {
             region.0.resync_followers(node);
             let result = tokio::select! {

@@ -111,6 +111,13 @@ async fn publishes_survive_peer_connection_renewal() {
         config.cluster.nodes.iter_mut().for_each(|node| node.region = us.clone());
     })
     .await;
+    // If one node starts late, the shards are created without it. Adding its replicas then takes an election, which
+    // rejects the publishes in flight.
+    wait_until("every shard has a replica on both nodes", async || {
+        let response = nodes[0].cluster().list_shards(v1::ListShardsRequest::default()).await.unwrap();
+        response.get_ref().shards.iter().all(|shard| shard.members.len() == 2 && !shard.changing)
+    })
+    .await;
     nodes[0].create_stream("orders", 8).await;
     let handshake_count = async || nodes[0].read_metric("meridian_handshakes{listener=\"peer\"}").await;
     let (handshakes_before, start) = (handshake_count().await, Instant::now());

@@ -19,3 +19,5 @@ mod swarm;
 pub mod topology;
 pub mod trace;
 mod write_queue;
+
+pub use cluster::has_planned_stops;

@@ -97,6 +97,8 @@ pub struct Process {
     /// Whether damage made part of the volume unreadable. If so, a shard that appears empty after recovery may have
     /// lost frames.
     pub damage_hides_entries: bool,
+    /// Whether the process has begun a planned stop.
+    pub is_stopping: bool,
 }
 
 /// The receiving end of a cross-region link, on the mirror's node.
@@ -224,6 +226,7 @@ impl Node {
             heartbeats: BTreeMap::new(),
             last_sync_notification_us: 0,
             damage_hides_entries: recovered.has_hidden_entries,
+            is_stopping: false,
         };
         let mut shard_ids: Vec<ShardId> =
             recovered.shards.keys().chain(recovered.promises.keys()).chain(shards).copied().collect();

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use meridian_sim::coverage::Coverage;
-use meridian_sim::{mutants, run, topology};
+use meridian_sim::{has_planned_stops, mutants, run, topology};
 use meridian_types::mutant::Mutant;
 
 /// Returns the seeds to run. `MERIDIAN_SEED` selects a single seed, and `MERIDIAN_SEEDS` multiplies `base_count`.
@@ -17,15 +17,16 @@ fn seeds_to_run(base_count: u64) -> Range<u64> {
     }
 }
 
-/// Returns the seeds to run that change regions and links. Empty if `MERIDIAN_SEED` is set.
-fn topology_seeds(base_count: u64) -> impl Iterator<Item = u64> + Send {
+/// Returns the seeds to run that have a feature. Empty if `MERIDIAN_SEED` is set.
+fn seeds_with(has_feature: fn(u64) -> bool, base_count: u64) -> impl Iterator<Item = u64> + Send {
     let count = if std::env::var("MERIDIAN_SEED").is_ok() { 0 } else { seeds_to_run(base_count).count() };
-    (topology::FIRST_TOPOLOGY_SEED..).filter(|seed| topology::changes_topology(*seed)).take(count)
+    (0..).filter(move |seed| has_feature(*seed)).take(count)
 }
 
 #[test]
 fn same_seed_gives_identical_trace() {
-    for seed in seeds_to_run(12).chain(topology_seeds(4)) {
+    let feature_seeds = seeds_with(topology::changes_topology, 4).chain(seeds_with(has_planned_stops, 2));
+    for seed in seeds_to_run(12).chain(feature_seeds) {
         let (first_run, second_run) =
             (run::run_history(seed, None, true), run::run_history(seed, None, true));
         assert!(first_run.trace_lines == second_run.trace_lines, "seed {seed}");
@@ -51,13 +52,22 @@ fn invariants_hold_and_coverage_is_complete() {
 
 #[test]
 fn invariants_hold_while_regions_and_links_change() {
-    check_histories(topology_seeds(100), EXPECTED_TOPOLOGY_COVERAGE);
+    check_histories(seeds_with(topology::changes_topology, 100), EXPECTED_TOPOLOGY_COVERAGE);
 }
 
 #[test]
 fn invariants_hold_with_two_rounds_in_flight() {
-    let seeds = topology_seeds(24).map(|seed| seed + 1);
+    let seeds = seeds_with(topology::changes_topology, 24).map(|seed| seed + 1);
     check_histories(seeds, &["fault: crash with two rounds in flight"]);
+}
+
+#[test]
+fn invariants_hold_during_planned_stops() {
+    let coverage = check_histories(seeds_with(has_planned_stops, 40), EXPECTED_PLANNED_STOP_COVERAGE);
+    // Other faults also replace leaders, so a few completed handovers would not show that the driver acts on a stop.
+    let completed = coverage.count("planned stop: handover completes");
+    let timed_out = coverage.count("planned stop: handover times out");
+    assert!(completed >= timed_out, "{completed} handovers completed, but {timed_out} timed out");
 }
 
 #[test]
@@ -66,7 +76,7 @@ fn ended_shard_need_not_reach_frames_that_only_a_former_member_skipped() {
 }
 
 /// Checks that no seed violates an invariant, and that a full run reaches every expected label.
-fn check_histories(seeds: impl Iterator<Item = u64> + Send, expected_labels: &[&str]) {
+fn check_histories(seeds: impl Iterator<Item = u64> + Send, expected_labels: &[&str]) -> Coverage {
     let is_full_run = std::env::var("MERIDIAN_SEED").is_err();
     let mut coverage = Coverage::default();
     run::run_histories(seeds, 2, None, |outcome| {
@@ -79,6 +89,7 @@ fn check_histories(seeds: impl Iterator<Item = u64> + Send, expected_labels: &[&
     let missing_labels: Vec<&str> =
         expected_labels.iter().copied().filter(|label| coverage.count(label) == 0).collect();
     assert!(!is_full_run || missing_labels.is_empty(), "never met: {missing_labels:?}");
+    coverage
 }
 
 #[test]
@@ -91,6 +102,17 @@ fn checkers_catch_mutants() {
         assert!(result.caught_by.is_some(), "{mutant:?} is not caught by the checker of {invariant}");
     }
 }
+
+/// Coverage labels that the seeds with planned stops must reach.
+const EXPECTED_PLANNED_STOP_COVERAGE: &[&str] = &[
+    "planned stop: crash during the handover",
+    "planned stop: handover completes",
+    "planned stop: handover is skipped",
+    "planned stop: handover times out",
+    "planned stop: no majority can take over",
+    "planned stop: placement leadership is transferred",
+    "planned stop: two nodes at once",
+];
 
 /// Coverage labels that the seeds with topology changes must reach.
 const EXPECTED_TOPOLOGY_COVERAGE: &[&str] = &[

@@ -89,6 +89,10 @@ pub enum Event {
     PublishTimedOut { client: usize, attempt_id: u64 },
     SendPending(usize),
     InjectFault,
+    StopNodes,
+    BeginStop(ProcessId),
+    PollHandover { pid: ProcessId, deadline_us: u64 },
+    Exit(ProcessId),
     ChangeTopology,
     AdvanceTopology,
     DiskFreed(NodeId),
@@ -119,6 +123,9 @@ impl Event {
             | Self::PlacementResponse { pid, .. }
             | Self::StartRepairs(pid)
             | Self::RepairFrom(pid, ..)
+            | Self::BeginStop(pid)
+            | Self::PollHandover { pid, .. }
+            | Self::Exit(pid)
             | Self::ReplicaMessage { to: pid, .. }
             | Self::Packet { to: pid, .. }
             | Self::Connected { node: pid, .. } => Some(pid.node),

@@ -20,6 +20,7 @@ mod messages;
 mod observe;
 mod overlap;
 mod placement;
+mod planned_stop;
 mod recovery;
 mod regions;
 mod relays;
@@ -56,6 +57,7 @@ use clients::Clients;
 pub use event::{Event, Packet, ProcessId, SourceMessage};
 use links::LinkConnection;
 use placement::PlacementGroup;
+pub use planned_stop::has_planned_stops;
 use restore::PastIncarnations;
 
 /// Initial wall-clock time in milliseconds. Large enough that a simulated clock can jump back without going below zero.
@@ -174,6 +176,9 @@ impl SimCluster {
         }
         cluster.schedule_after(1_000_000, Event::ClientOperation);
         cluster.schedule_after(1_200_000, Event::InjectFault);
+        if has_planned_stops(seed) {
+            cluster.schedule_after(1_500_000, Event::StopNodes);
+        }
         cluster
     }
 
@@ -330,7 +335,7 @@ impl SimCluster {
             Event::Packet { from, to, connection, packet } => self.on_packet(from, to, connection, *packet),
             Event::Connected { node, peer, connection } => self.on_connected(node, peer, connection),
             Event::FeedFollower { pid, shard, to } => self.feed_follower(pid, shard, to),
-            Event::Heartbeat(pid) => self.send_heartbeat(pid),
+            Event::Heartbeat(pid) => self.heartbeat_tick(pid),
             Event::ConfirmTimeout(pid, shard, request) => {
                 sessions::on_leadership_confirmed(self, pid, shard, request, None)
             }
@@ -376,6 +381,10 @@ impl SimCluster {
             Event::PublishTimedOut { client, attempt_id: batch_id } => self.on_timeout(client, batch_id),
             Event::SendPending(client) => self.send_pending(client),
             Event::InjectFault => self.inject_random_fault(),
+            Event::StopNodes => self.stop_random_nodes(),
+            Event::BeginStop(pid) => self.begin_stop(pid),
+            Event::PollHandover { pid, deadline_us } => self.poll_handover(pid, deadline_us),
+            Event::Exit(pid) => self.exit(pid),
             Event::ChangeTopology => topology::make_random_change(self),
             Event::AdvanceTopology => topology::advance_changes(self),
             Event::DiskFreed(id) => self.end_disk_full_fault(id),

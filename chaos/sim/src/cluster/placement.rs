@@ -135,27 +135,31 @@ impl SimCluster {
                 let candidates: Vec<NodeId> =
                     voters.into_iter().filter(|id| self.reaches_majority(group, *id)).collect();
                 let Some(node) = self.pick_random(&candidates) else { return };
-                let leadership_id = self.next_id();
-                let mut driver = PlacementDriver::new(self.driver_config(group), self.monotonic_time());
-                let process = self.nodes.get(&node).and_then(|node| node.process.as_ref());
-                for (heartbeat, received_at) in process.iter().flat_map(|process| process.heartbeats.values())
-                {
-                    driver.seed_heartbeat(heartbeat.clone(), *received_at);
-                }
-                self.placement_groups[group].leader = Some((node, leadership_id));
-                self.placement_groups[group]
-                    .leaderships
-                    .insert(leadership_id, Leadership { node, driver, is_deposed: false });
-                self.coverage.record_hit("placement: group leader");
-                self.trace.write_line(
-                    self.now_us,
-                    format_args!("{node} leads placement of {}", self.placement_groups[group].origin),
-                );
-                let shards = self.hosted_shards(node);
-                self.step_driver(group, leadership_id, Input::DesiredShards(shards));
-                self.schedule_after(0, Event::LeadershipTick(group, leadership_id));
+                self.start_leadership(group, node);
             }
         }
+    }
+
+    /// Makes `node` the group's Raft leader, and starts its placement driver.
+    pub(super) fn start_leadership(&mut self, group: usize, node: NodeId) {
+        let leadership_id = self.next_id();
+        let mut driver = PlacementDriver::new(self.driver_config(group), self.monotonic_time());
+        let process = self.nodes.get(&node).and_then(|node| node.process.as_ref());
+        for (heartbeat, received_at) in process.iter().flat_map(|process| process.heartbeats.values()) {
+            driver.seed_heartbeat(heartbeat.clone(), *received_at);
+        }
+        self.placement_groups[group].leader = Some((node, leadership_id));
+        self.placement_groups[group]
+            .leaderships
+            .insert(leadership_id, Leadership { node, driver, is_deposed: false });
+        self.coverage.record_hit("placement: group leader");
+        self.trace.write_line(
+            self.now_us,
+            format_args!("{node} leads placement of {}", self.placement_groups[group].origin),
+        );
+        let shards = self.hosted_shards(node);
+        self.step_driver(group, leadership_id, Input::DesiredShards(shards));
+        self.schedule_after(0, Event::LeadershipTick(group, leadership_id));
     }
 
     /// Adjusts the voters to match the region's nodes, as the group's leader does in production.
@@ -410,6 +414,13 @@ impl SimCluster {
         }
     }
 
+    pub(super) fn heartbeat_tick(&mut self, pid: ProcessId) {
+        if self.process(pid).is_some() {
+            self.send_heartbeat(pid);
+            self.schedule_after(80_000, Event::Heartbeat(pid));
+        }
+    }
+
     pub(super) fn send_heartbeat(&mut self, pid: ProcessId) {
         let Some(node) = self.nodes.get(&pid.node) else { return };
         let placement = node.placement.clone();
@@ -442,7 +453,7 @@ impl SimCluster {
             node: pid.node,
             boot: process.boot_number,
             is_disk_full,
-            is_stopping: false,
+            is_stopping: process.is_stopping,
             led_shards,
             unplaced_logs,
         };
@@ -453,7 +464,6 @@ impl SimCluster {
         for recipient in recipients {
             self.send(pid.node, recipient, Packet::Heartbeat(heartbeat.clone()));
         }
-        self.schedule_after(80_000, Event::Heartbeat(pid));
     }
 }
 

@@ -47,6 +47,11 @@ impl Region {
         let started_at = Instant::now();
         let mut remaining = self.shards_to_hand_over();
         if remaining.is_empty() {
+            // The driver ignores `Preparing`, and could elect this node while it drains. A node that still leads stays
+            // in that phase, because `Stopping` could start an election that it would not wait for.
+            if self.led_shard_count() == 0 {
+                self.announce(StopPhase::Stopping, &BTreeSet::new());
+            }
             return;
         }
         tracing::info!(shards = remaining.len(), "handing over shard leadership");
@@ -69,9 +74,7 @@ impl Region {
             });
         }
         self.announce(phase, &BTreeSet::new());
-        let placement = self.placement();
-        let still_led =
-            placement.shards().filter(|(_, row)| was_last_elected(row, self.0.identity.node)).count();
+        let still_led = self.led_shard_count();
         tracing::info!(still_led, elapsed_ms = started_at.elapsed().as_millis(), "shard handover finished");
     }
 
@@ -82,6 +85,11 @@ impl Region {
 
     fn announce(&self, phase: StopPhase, paused_shards: &BTreeSet<ShardId>) {
         self.0.stop_states.set_local(self.0.identity.node, phase, paused_shards);
+    }
+
+    fn led_shard_count(&self) -> usize {
+        let placement = self.placement();
+        placement.shards().filter(|(_, row)| was_last_elected(row, self.0.identity.node)).count()
     }
 
     fn progress(&self, shard: ShardId) -> Option<ReplicaProgress> {

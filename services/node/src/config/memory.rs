@@ -1,15 +1,13 @@
 //! Computes the upper bound on a node's memory use from its configured limits.
 
 use meridian_admin::read_server::PEER_READ_BUDGET_BYTES;
-use meridian_gateway::gateway::budgets::{
-    CURSOR_BUDGET_BYTES, DECODED_EVENTS_BUDGET_BYTES, UNPACK_BUDGET_BYTES, USAGE_METERING_BUDGET_BYTES,
-};
+use meridian_gateway::gateway::budgets::USAGE_METERING_BUDGET_BYTES;
 use meridian_gateway::gateway::quota_table::THROTTLED_BATCH_BUDGET_BYTES;
-use meridian_gateway::gateway::shared_readers::RESPONSE_CACHE_BYTES;
 use meridian_groups::runtime::memory::MAX_GROUP_OVERSHOOT_BYTES;
 use meridian_reads::reads::DIGEST_MEMORY_BYTES;
 use meridian_transport::connections::MAX_OPEN_REJECTED_CONNECTIONS;
 
+use super::memory_fit::DEFAULT_CACHED_PRODUCERS;
 use super::telemetry::MAX_TRACE_QUEUE_BYTES;
 use super::{ByteSize, NodeConfig};
 
@@ -22,7 +20,7 @@ const PLACEMENT_MEMORY_BYTES: u64 = 48 << 20;
 const REGION_PEER_MEMORY_BYTES: u64 = 2 * PEER_READ_BUDGET_BYTES + (24 << 20);
 /// Memory for each lane watch, through which a subscription on another node of the region follows this node's lanes.
 const LANE_WATCH_MEMORY_BYTES: u64 = 32 << 10;
-/// Memory per shard for idempotent producer state.
+/// Memory per shard for the state of `DEFAULT_CACHED_PRODUCERS` idempotent producers.
 const PRODUCER_MEMORY_PER_SHARD: u64 = 4 << 20;
 /// Memory per client connection for one incoming HTTP/2 frame, excluding the flow-control window.
 const CONNECTION_MEMORY_BYTES: u64 = 192 << 10;
@@ -115,6 +113,8 @@ impl NodeConfig {
             Some(_) => CONNECTION_MEMORY_BYTES + TLS_OVERHEAD_BYTES,
             None => CONNECTION_MEMORY_BYTES,
         };
+        let producer_bytes_per_shard =
+            PRODUCER_MEMORY_PER_SHARD * limits.internal.cached_producers / DEFAULT_CACHED_PRODUCERS;
         let memory_bytes_by_component = [
             BASE_MEMORY_BYTES,
             PLACEMENT_MEMORY_BYTES,
@@ -125,14 +125,11 @@ impl NodeConfig {
                 .saturating_mul(LANE_WATCH_MEMORY_BYTES),
             limits.index_memory_bytes.0,
             limits.tail_bytes.0,
-            shard_count.saturating_mul(PRODUCER_MEMORY_PER_SHARD),
+            shard_count.saturating_mul(producer_bytes_per_shard),
             limits.publish_bytes_in_flight.0.saturating_mul(if self.listen.kafka.is_some() { 4 } else { 3 }),
-            DECODED_EVENTS_BUDGET_BYTES,
-            CURSOR_BUDGET_BYTES,
+            limits.internal.gateway.total_bytes(),
             DIGEST_MEMORY_BYTES,
-            UNPACK_BUDGET_BYTES,
             THROTTLED_BATCH_BUDGET_BYTES,
-            RESPONSE_CACHE_BYTES,
             USAGE_METERING_BUDGET_BYTES,
             limits.delivery_bytes_in_flight.0.saturating_mul(2),
             limits.latest_by_key_bytes.0,

@@ -3,6 +3,8 @@
 //! All defaults shrink by the same factor, each to no less than the minimum at which the node still accepts the largest
 //! batch. A limit that `node.toml` sets is never changed.
 
+use meridian_gateway::gateway::budgets::InternalBudgets;
+
 use super::{ByteSize, ClusterSize, LimitsSection, NodeConfig};
 
 /// The least memory with which a lightly loaded node runs.
@@ -16,6 +18,45 @@ const SCALE_STEPS: u64 = 64;
 /// The share of the memory that lowered limits leave free, so that the bound still fits after a few nodes or shards are
 /// added.
 const HEADROOM_PERCENT: u64 = 10;
+
+pub(super) const DEFAULT_CACHED_PRODUCERS: u64 = 10_000;
+
+/// Returns `steps / SCALE_STEPS` of `default`, but at least `minimum` and at most `current`.
+fn scale(steps: u64, default: u64, minimum: u64, current: u64) -> u64 {
+    (default * steps / SCALE_STEPS).max(minimum).min(current)
+}
+
+/// Limits that have no key in `node.toml`. They shrink with the defaults of the other limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InternalLimits {
+    pub gateway: InternalBudgets,
+    /// Number of idempotent producers that each shard's leader caches. It reads any others from the index.
+    pub cached_producers: u64,
+}
+
+impl Default for InternalLimits {
+    fn default() -> Self {
+        Self { gateway: InternalBudgets::DEFAULT, cached_producers: DEFAULT_CACHED_PRODUCERS }
+    }
+}
+
+impl InternalLimits {
+    const MIN: Self = Self { gateway: InternalBudgets::MIN, cached_producers: 500 };
+
+    fn scaled(&self, steps: u64) -> Self {
+        let scale_field =
+            |get: fn(&Self) -> u64| scale(steps, get(&Self::default()), get(&Self::MIN), get(self));
+        Self {
+            gateway: InternalBudgets {
+                decoded_events: scale_field(|limits| limits.gateway.decoded_events),
+                cursors: scale_field(|limits| limits.gateway.cursors),
+                unpacking: scale_field(|limits| limits.gateway.unpacking),
+                response_cache: scale_field(|limits| limits.gateway.response_cache),
+            },
+            cached_producers: scale_field(|limits| limits.cached_producers),
+        }
+    }
+}
 
 /// A limit whose default depends on the available memory.
 #[derive(Debug)]
@@ -46,16 +87,18 @@ macro_rules! scalable_limit {
     };
 }
 
-static SCALABLE_LIMITS: [ScalableLimit; 10] = [
+static SCALABLE_LIMITS: [ScalableLimit; 11] = [
     scalable_limit!(count connections, 64),
-    scalable_limit!(count requests, 128),
-    scalable_limit!(count subscribers, 64),
+    // With this window, the largest batch still arrives before its deadline at a round-trip time of 100 ms.
+    scalable_limit!(size connection_window_bytes, 256 << 10),
+    scalable_limit!(count requests, 64),
+    scalable_limit!(count subscribers, 32),
     scalable_limit!(size publish_bytes_in_flight, MIN_IN_FLIGHT_BYTES),
     scalable_limit!(size delivery_bytes_in_flight, MIN_IN_FLIGHT_BYTES),
     scalable_limit!(size link_credit_bytes, MIN_IN_FLIGHT_BYTES),
-    scalable_limit!(size latest_by_key_bytes, 8 << 20),
-    scalable_limit!(size group_bytes, 16 << 20),
-    scalable_limit!(size tail_bytes, 8 << 20),
+    scalable_limit!(size latest_by_key_bytes, 4 << 20),
+    scalable_limit!(size group_bytes, 8 << 20),
+    scalable_limit!(size tail_bytes, 4 << 20),
     scalable_limit!(size index_memory_bytes, 16 << 20),
 ];
 
@@ -90,9 +133,9 @@ impl LimitsSection {
     fn scaled(&self, steps: u64) -> Self {
         let (defaults, mut scaled) = (Self::default(), self.clone());
         for limit in &self.scalable.0 {
-            let share = ((limit.get)(&defaults) * steps / SCALE_STEPS).max(limit.minimum);
-            (limit.set)(&mut scaled, share.min((limit.get)(self)));
+            (limit.set)(&mut scaled, scale(steps, (limit.get)(&defaults), limit.minimum, (limit.get)(self)));
         }
+        scaled.internal = self.internal.scaled(steps);
         // Each subscription is also a request, so leave room for an explicit `limits.subscribers`.
         scaled.requests = scaled.requests.max(scaled.subscribers.saturating_mul(2).min(self.requests));
         scaled
@@ -140,6 +183,8 @@ mod tests {
 
     const ONE_REGION: ClusterSize =
         ClusterSize { region_peers: 2, remote_regions: 0, remote_nodes: 0, shards: 16 };
+    const TWO_REGIONS: ClusterSize =
+        ClusterSize { region_peers: 2, remote_regions: 1, remote_nodes: 3, shards: 32 };
     const THREE_REGIONS: ClusterSize =
         ClusterSize { region_peers: 2, remote_regions: 2, remote_nodes: 6, shards: 48 };
 
@@ -165,9 +210,13 @@ mod tests {
 
     #[test]
     fn bound_fits_with_headroom() {
-        for (memory_mib, size) in
-            [(1536, ONE_REGION), (2048, ONE_REGION), (4096, ONE_REGION), (3072, THREE_REGIONS)]
-        {
+        for (memory_mib, size) in [
+            (1536, ONE_REGION),
+            (2048, ONE_REGION),
+            (4096, ONE_REGION),
+            (2048, THREE_REGIONS),
+            (3072, THREE_REGIONS),
+        ] {
             let bound_mib = fit("", memory_mib, size).memory_bound_for(size).0 >> 20;
             let target_mib = memory_mib * 9 / 10;
             assert!((target_mib - 100..=target_mib).contains(&bound_mib), "{bound_mib} of {memory_mib} MiB");
@@ -180,8 +229,20 @@ mod tests {
         for limit in &SCALABLE_LIMITS {
             assert_eq!((limit.get)(&limits), limit.minimum, "{}", limit.key);
         }
+        assert_eq!(limits.internal, InternalLimits::MIN);
         let lowered = limits.lowered_defaults().join(", ");
-        assert!(lowered.contains("connections = 64, ") && lowered.contains("tail_bytes = 8MiB"), "{lowered}");
+        assert!(lowered.contains("connections = 64, ") && lowered.contains("tail_bytes = 4MiB"), "{lowered}");
+    }
+
+    /// `docs/operate/sizing.md` lists these figures.
+    #[test]
+    fn smallest_bounds_with_tls() {
+        let smallest_bounds_mib = [ONE_REGION, TWO_REGIONS, THREE_REGIONS].map(|size| {
+            let mut config = fit("", 256, size);
+            config.tls.client_cert = Some("x".into());
+            config.memory_bound_for(size).0.div_ceil(1 << 20)
+        });
+        assert_eq!(smallest_bounds_mib, [1014, 1285, 1556]);
     }
 
     #[test]
@@ -190,7 +251,9 @@ mod tests {
             fit("connections = 1024\ntail_bytes = '1MiB'\nsubscribers = 500", 512, ONE_REGION).limits;
         assert_eq!((limits.connections, limits.tail_bytes), (1024, ByteSize::from_mib(1)));
         assert_eq!((limits.subscribers, limits.requests), (500, 1000));
-        assert_eq!(limits.group_bytes, ByteSize::from_mib(16));
+        assert_eq!(limits.group_bytes, ByteSize::from_mib(8));
+        let limits = fit("connection_window_bytes = '1MiB'", 512, ONE_REGION).limits;
+        assert_eq!(limits.connection_window_bytes, ByteSize::from_mib(1));
         assert_eq!(fit("subscribers = 500\nrequests = 10", 512, ONE_REGION).limits.requests, 10);
     }
 

@@ -31,7 +31,7 @@ pub use extra_listener::ExtraListener;
 pub use host_port::{HostPort, HostPortError};
 pub use log_level::{check_log_filter, expand_gateway_target, format_known_log_targets, unknown_targets};
 pub use memory::ClusterSize;
-pub use memory_fit::{MIN_MEMORY, ScalableLimits};
+pub use memory_fit::{InternalLimits, MIN_MEMORY, ScalableLimits};
 pub use telemetry::{MAX_TRACE_QUEUE_BYTES, OtlpProtocol, Secret, TelemetrySection};
 pub use tls::{ClientMode, PeerTlsMode, TlsSection};
 pub use units::{ByteSize, Span, UnitError};
@@ -343,6 +343,8 @@ pub struct LimitsSection {
     /// The limits that may be lowered to fit `memory`.
     #[serde(skip)]
     pub scalable: ScalableLimits,
+    #[serde(skip)]
+    pub internal: InternalLimits,
 }
 
 impl Default for LimitsSection {
@@ -364,6 +366,7 @@ impl Default for LimitsSection {
             tail_bytes: ByteSize::from_mib(32),
             index_memory_bytes: ByteSize::from_mib(64),
             scalable: ScalableLimits::default(),
+            internal: InternalLimits::default(),
         }
     }
 }

@@ -85,6 +85,7 @@ pub(super) fn build_services(
             max_subscribers: limits.subscribers,
             subscriber_buffer_bytes: limits.subscriber_buffer_bytes.0 as usize,
             latest_by_key_budget_bytes: limits.latest_by_key_bytes.0,
+            internal_budgets: limits.internal.gateway,
             slow_reader_timeout: limits.slow_reader.into(),
             auth_required: node.config.auth.required,
             accepts_client_certificates: node.config.tls.client_ca.is_some(),

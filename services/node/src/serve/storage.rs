@@ -112,7 +112,7 @@ impl Storage {
                 local_origin: node.local_origin,
                 shard_count: region.shard_count,
                 tail_cache_bytes: limits.tail_bytes.0 as usize,
-                max_cached_producers: 10_000,
+                max_cached_producers: limits.internal.cached_producers as usize,
                 flush_interval: Duration::from_secs(5),
                 applied_mark_delay: Duration::from_millis(250),
             },

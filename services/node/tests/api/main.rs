@@ -24,6 +24,7 @@ mod latest;
 mod latest_by_key;
 mod link_controls;
 mod link_settings;
+mod memory_limit;
 mod metering;
 mod mirror_retention;
 mod overview;

@@ -4,16 +4,36 @@ use std::sync::Arc;
 
 use meridian_transport::byte_budget::ByteBudget;
 
-/// Total memory for the decoded events of large publishes. It fits several publishes of the maximum size.
-pub const DECODED_EVENTS_BUDGET_BYTES: u64 = 64 << 20;
+/// The sizes, in bytes, of the budgets that have no setting of their own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InternalBudgets {
+    /// Memory for the decoded events of large publishes.
+    pub decoded_events: u64,
+    /// Memory for large cursors, and for batches that a subscription holds back until other lanes catch up. Both are
+    /// long-lived, so they do not share the delivery budget.
+    pub cursors: u64,
+    /// Memory for unpacking batches for subscribers. The batches in their packed form are counted separately.
+    pub unpacking: u64,
+    /// Memory for responses that are cached for other readers, across all streams.
+    pub response_cache: u64,
+}
 
-/// Total memory for large cursors, and for batches that a subscription holds back until other lanes catch up. Both are
-/// long-lived, so they do not share the delivery budget.
-pub const CURSOR_BUDGET_BYTES: u64 = 48 << 20;
+impl InternalBudgets {
+    pub const DEFAULT: Self =
+        Self { decoded_events: 64 << 20, cursors: 48 << 20, unpacking: 64 << 20, response_cache: 16 << 20 };
 
-/// Total memory for unpacking batches for subscribers, which is enough for several batches of the maximum size. The
-/// memory of the batches in their packed form is counted separately.
-pub const UNPACK_BUDGET_BYTES: u64 = 64 << 20;
+    /// The smallest sizes at which every valid request can still succeed:
+    ///
+    /// - `decoded_events` fits a publish with the most events and headers;
+    /// - half of `cursors` fits the largest cursor, because held-back batches may use the other half;
+    /// - `unpacking` fits two of the largest splits, so that one stalled subscriber does not block all others.
+    pub const MIN: Self =
+        Self { decoded_events: 24 << 20, cursors: 16 << 20, unpacking: 32 << 20, response_cache: 2 << 20 };
+
+    pub fn total_bytes(&self) -> u64 {
+        self.decoded_events + self.cursors + self.unpacking + self.response_cache
+    }
+}
 
 /// Memory for usage metering, excluding the ledger. It covers usage reports that wait to reach a second region, and
 /// frames being written or read.
@@ -36,15 +56,15 @@ pub struct Budgets {
 }
 
 impl Budgets {
-    /// Creates the memory budgets. The arguments are the sizes of the `request_messages`, `delivery_memory` and
-    /// `latest_by_key_budget` budgets. The other budgets have fixed sizes.
-    pub fn new(request_bytes: u64, delivery_bytes: u64, key_bytes: u64) -> Self {
+    /// Creates the memory budgets. The first three arguments are the sizes of the `request_messages`, `delivery_memory`
+    /// and `latest_by_key_budget` budgets.
+    pub fn new(request_bytes: u64, delivery_bytes: u64, key_bytes: u64, internal: InternalBudgets) -> Self {
         Self {
             request_messages: ByteBudget::new(request_bytes),
-            decoded_events: ByteBudget::new(DECODED_EVENTS_BUDGET_BYTES),
+            decoded_events: ByteBudget::new(internal.decoded_events),
             delivery_memory: ByteBudget::new(delivery_bytes),
-            cursor_budget: ByteBudget::new(CURSOR_BUDGET_BYTES),
-            unpacking_memory: ByteBudget::new(UNPACK_BUDGET_BYTES),
+            cursor_budget: ByteBudget::new(internal.cursors),
+            unpacking_memory: ByteBudget::new(internal.unpacking),
             latest_by_key_budget: ByteBudget::new(key_bytes),
         }
     }

@@ -10,7 +10,7 @@ pub mod observed_clients;
 pub(crate) mod partition_increases;
 pub mod producer_ids;
 pub mod quota_table;
-pub mod shared_readers;
+pub(crate) mod shared_readers;
 pub mod stream_counts;
 pub(crate) mod subscriber_slots;
 pub mod usage_counters;
@@ -31,7 +31,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-use self::budgets::Budgets;
+use self::budgets::{Budgets, InternalBudgets};
 use self::call_context::CallContext;
 use self::caller::Caller;
 use self::delivery_scheduler::DeliveryScheduler;
@@ -75,6 +75,7 @@ pub struct GatewayConfig {
     pub subscriber_buffer_bytes: usize,
     /// Total bytes of memory for the event keys tracked by all latest-by-key reads.
     pub latest_by_key_budget_bytes: u64,
+    pub internal_budgets: InternalBudgets,
     /// A subscriber that has credit but reads nothing for this long is disconnected.
     pub slow_reader_timeout: Duration,
     /// Whether callers must authenticate.
@@ -122,6 +123,7 @@ impl Gateway {
             config.request_budget_bytes,
             config.delivery_budget_bytes,
             config.latest_by_key_budget_bytes,
+            config.internal_budgets,
         );
         let inner = Inner {
             metering: MeteringLayer::new(
@@ -132,7 +134,7 @@ impl Gateway {
             budgets,
             producer_ids: ProducerIds::new(reads.local_node().node, reads.local_node().boot_count),
             subscriber_slots: SubscriberSlots::new(config.max_subscribers, reads.metrics().clone()),
-            shared_readers: SharedReaders::default(),
+            shared_readers: SharedReaders::new(config.internal_budgets.response_cache),
             delivery_scheduler: DeliveryScheduler::default(),
             reads,
             config,

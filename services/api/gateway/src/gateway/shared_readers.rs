@@ -10,8 +10,6 @@ use parking_lot::{Mutex, RwLock};
 
 use meridian_transport::byte_budget::{ByteBudget, BytePermit};
 
-/// Total memory for cached responses, across all streams.
-pub const RESPONSE_CACHE_BYTES: u64 = 16 << 20;
 /// Size limit for caching the encoded responses of one batch. Larger responses are not cached, because encoding them
 /// again costs little more than copying them.
 const MAX_CACHE_ENTRY_BYTES: usize = 16 * 1024;
@@ -41,13 +39,19 @@ pub(crate) struct SharedReaders {
     budget: Arc<ByteBudget>,
 }
 
+#[cfg(test)]
 impl Default for SharedReaders {
     fn default() -> Self {
-        Self { streams: Mutex::default(), budget: ByteBudget::new(RESPONSE_CACHE_BYTES) }
+        Self::new(super::budgets::InternalBudgets::DEFAULT.response_cache)
     }
 }
 
 impl SharedReaders {
+    /// `cache_bytes` limits the cached responses of all streams together.
+    pub fn new(cache_bytes: u64) -> Self {
+        Self { streams: Mutex::default(), budget: ByteBudget::new(cache_bytes) }
+    }
+
     /// Registers a reader of `stream` for as long as the returned handle is held.
     pub fn register_reader(&self, stream: StreamId) -> Arc<StreamReaders> {
         let mut streams = self.streams.lock();
@@ -345,9 +349,9 @@ mod tests {
                 1,
             );
         }
-        assert!(shared_readers.budget.used_bytes() <= RESPONSE_CACHE_BYTES);
+        assert!(shared_readers.budget.used_bytes() <= shared_readers.budget.capacity_bytes());
         let lanes = stream_readers.caches.read().len() as u64;
-        assert_eq!(lanes, RESPONSE_CACHE_BYTES / LANE_CACHE_TOTAL_BYTES);
+        assert_eq!(lanes, shared_readers.budget.capacity_bytes() / LANE_CACHE_TOTAL_BYTES);
         assert_eq!(cached_responses(&stream_readers, (lane(999), ResponseForm::Events), (0, 1)), None);
     }
 

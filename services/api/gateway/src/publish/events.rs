@@ -7,9 +7,13 @@ use meridian_enforcement::renumber_events;
 use meridian_metadata::catalog::StreamRow;
 use meridian_types::limits::PARTITIONS;
 use meridian_types::{Offset, Partition, ProducerEpoch, ProducerId, Timestamp};
-use meridian_wire::{ApiError, MAX_PUBLISH_EVENTS, PublishCounts, Reason, count_publish_request, decode, v1};
+use meridian_wire::{
+    ApiError, MAX_PUBLISH_EVENTS, MAX_PUBLISH_HEADERS, PublishCounts, Reason, count_publish_request, decode,
+    v1,
+};
 
 use crate::gateway::Gateway;
+use crate::gateway::budgets::InternalBudgets;
 use crate::gateway::quota_table::limit::PUBLISH_LIMITS;
 use crate::publish::batch::{AckPolicy, BatchMemory, BatchSource, batch_error, deadline_from_timeout};
 use crate::publish::idempotent::publish_idempotent;
@@ -29,6 +33,14 @@ const DECODED_HEADER_OVERHEAD_BYTES: u64 = 192;
 /// Decoded events up to this size need no memory reservation, because the fixed memory allowance per request covers
 /// them.
 pub(crate) const MAX_UNBUDGETED_DECODE_BYTES: u64 = 256 * 1024;
+
+// The largest publish must fit the smallest budget, or it would be rejected on every retry.
+const _: () = assert!(
+    MAX_PUBLISH_EVENTS as u64 * DECODED_EVENT_OVERHEAD_BYTES
+        + MAX_PUBLISH_HEADERS as u64 * DECODED_HEADER_OVERHEAD_BYTES
+        + PARTITIONS as u64 * BATCH_OVERHEAD_BYTES
+        <= InternalBudgets::MIN.decoded_events
+);
 
 /// Reserves memory for a request's decoded events, in addition to the memory of its encoded message.
 async fn reserve_decode_memory(gateway: &Gateway, counts: PublishCounts) -> Result<BytePermit, ApiError> {

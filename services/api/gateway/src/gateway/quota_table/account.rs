@@ -226,9 +226,11 @@ mod tests {
     use super::super::allowance::PeerDemands;
     use super::super::limit::PUBLISH_LIMITS;
     use super::*;
+    use crate::gateway::budgets::InternalBudgets;
 
     fn new_account(subject: &str, quota: v1::Quota, previous: Option<&Account>) -> Arc<Account> {
-        Arc::new(Account::new(subject, &quota, previous, &Budgets::new(800, 800, 800), Duration::ZERO))
+        let budgets = Budgets::new(800, 800, 800, InternalBudgets::DEFAULT);
+        Arc::new(Account::new(subject, &quota, previous, &budgets, Duration::ZERO))
     }
 
     fn ingress_quota(limit: u64) -> v1::Quota {

@@ -17,6 +17,7 @@
 mod archive;
 mod billing;
 mod chain;
+mod contract_suspension;
 mod create;
 mod error;
 mod extents;
@@ -35,6 +36,7 @@ mod prune;
 mod residency;
 mod restore;
 mod s3;
+mod schema_conflicts;
 mod schema_restore;
 mod schemas;
 mod share_groups;

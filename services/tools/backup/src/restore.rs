@@ -16,13 +16,14 @@ use meridian_types::{Cursor, Partition};
 
 use crate::archive::Archive;
 use crate::billing::{Terms, TermsBack};
+use crate::contract_suspension::{resume_contract, suspend_contract};
 use crate::create::tenant_client;
 use crate::groups::{ExistingGroupPolicy, GroupRestore, RestoredGroups};
 use crate::key_order::KeyOrderedPublisher;
 use crate::manifest::{Manifest, StreamEntry, TenantRegions};
 use crate::merge::{MergedBatches, decode_records};
 use crate::residency::RestoreRegions;
-use crate::schema_restore::{SchemaPlan, find_contract_conflict, restore_contract};
+use crate::schema_restore::{SchemaPlan, restore_contract};
 use crate::size_limit::SizeLimitOverride;
 use crate::usage::{InvoiceHistory, InvoiceNumbers, LastInvoicedMonth};
 use crate::{BackupError, BackupLocation, BackupProgress, Finding, ProgressCallback};
@@ -297,12 +298,6 @@ pub async fn plan_restore(
         {
             state = StreamState::Conflict(reason);
         }
-        if matches!(state, StreamState::Empty | StreamState::Partial(_))
-            && event_count > 0
-            && let Some(reason) = Box::pin(find_contract_conflict(&client, &tenant, &name)).await?
-        {
-            state = StreamState::Conflict(reason);
-        }
         streams.push(StreamPlan {
             tenant,
             name,
@@ -551,7 +546,11 @@ pub async fn restore(
         match &stream.state {
             StreamState::Conflict(reason) => summary.skipped_streams.push(new_finding(reason)),
             StreamState::Damaged(reason) => summary.damaged_streams.push(new_finding(reason)),
-            StreamState::Complete => summary.stream_count += 1,
+            StreamState::Complete => {
+                let client = tenant_client(client, &stream.tenant, idle_timeout)?;
+                Box::pin(resume_contract(&client, stream)).await?;
+                summary.stream_count += 1;
+            }
             StreamState::New | StreamState::Empty | StreamState::Partial(_) => {
                 let client = tenant_client(client, &stream.tenant, idle_timeout)?;
                 let total_streams = plan.streams.len();
@@ -570,6 +569,10 @@ pub async fn restore(
                 };
                 let mut size_limit_override =
                     SizeLimitOverride::new(&client, &stream.tenant, &stream.name, idle_timeout);
+                let may_have_contract = stream.state != StreamState::New && stream.event_count > 0;
+                if may_have_contract {
+                    Box::pin(suspend_contract(&client, stream)).await?;
+                }
                 let publish_result = Box::pin(publish_missing_events(
                     &target,
                     stream,
@@ -581,6 +584,9 @@ pub async fn restore(
                 // Restore the stream's original event size limit even after a failure. Otherwise the next run would
                 // mistake the temporarily raised limit for the original one.
                 Box::pin(size_limit_override.restore_original_limit()).await?;
+                if may_have_contract {
+                    Box::pin(resume_contract(&client, stream)).await?;
+                }
                 summary.published_event_count = progress.events;
                 match publish_result? {
                     Some(StreamFailure::Damaged(reason)) => {

@@ -1,6 +1,6 @@
 //! Restores schemas with their ids before the events, and each stream's contract after its events.
 //!
-//! Existing versions, settings and contracts are never changed.
+//! Existing versions, settings and contracts are never replaced.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use crate::archive::Archive;
 use crate::create::tenant_client;
 use crate::manifest::{Encoded, SchemaRegistry, StreamEntry};
 use crate::merge::MergedBatches;
+use crate::schema_conflicts::deletion_commands;
 use crate::schemas::{read_contract, read_registry};
 
 /// Maximum number of conflicting ids that are listed for a tenant.
@@ -26,6 +27,8 @@ const MAX_LISTED_CONFLICTS: usize = 10;
 pub struct SchemaPlan {
     /// The reasons why the schemas cannot be restored. Any of them fails the whole restore.
     pub conflicts: Vec<String>,
+    /// The commands that free the conflicting ids.
+    deletion_commands: Vec<String>,
     missing_by_tenant: BTreeMap<String, SchemaRegistry>,
 }
 
@@ -37,13 +40,22 @@ impl SchemaPlan {
 
     /// Returns a message that lists the conflicts and the remedies, if there are any conflicts.
     pub fn conflict_message(&self) -> Option<String> {
-        (!self.conflicts.is_empty()).then(|| {
+        if self.conflicts.is_empty() {
+            return None;
+        }
+        let remedy = if self.deletion_commands.is_empty() {
+            "Add --skip-schemas to restore the events without their schemas".to_owned()
+        } else {
             format!(
-                "cannot restore the backup's schemas; nothing was changed.\n{}\nRestore into another cluster, or add \
-                 --skip-schemas to restore the events without their schemas",
-                self.conflicts.join("\n")
+                "If the cluster's schemas were only registered again, for example by `meridian apply`: stop the Kubernetes \
+                 operator and all clients, which cache ids; run these commands; restore; and apply the files again.\n\
+                 {}\nOtherwise restore into another cluster. With --skip-schemas, consumers would decode the restored \
+                 events with the wrong schemas",
+                self.deletion_commands.join("\n")
             )
-        })
+        };
+        let conflicts = self.conflicts.join("\n");
+        Some(format!("cannot restore the backup's schemas; nothing was changed.\n{conflicts}\n{remedy}"))
     }
 
     pub(crate) fn changes_tenant(&self, tenant: &str) -> bool {
@@ -85,6 +97,12 @@ impl SchemaPlan {
                 version.id, version.version, version.subject
             )
         }));
+        self.deletion_commands.extend(deletion_commands(
+            tenant,
+            &saved.versions,
+            &existing.versions,
+            &transfer.mismatches,
+        ));
         saved.settings.retain(|level, _| !existing.settings.contains_key(level));
         let missing = SchemaRegistry { versions: transfer.additions, settings: saved.settings };
         if missing != SchemaRegistry::default() {
@@ -187,23 +205,6 @@ fn with_explicit_subjects(entry: &StreamEntry) -> v1::StreamContract {
         }
     }
     contract
-}
-
-/// Returns why events cannot be restored into the existing stream, if its contract could reject them.
-pub(crate) async fn find_contract_conflict(
-    client: &Client,
-    tenant: &str,
-    stream: &str,
-) -> Result<Option<String>, BackupError> {
-    let contract = read_contract(&client.admin(), stream).await?;
-    let is_enforced =
-        !contract.report_only && (contract.key_enforcement != 0 || contract.value_enforcement != 0);
-    Ok(is_enforced.then(|| {
-        format!(
-            "the stream's contract could reject old events; suspend it during the restore with `meridian schema \
-             contract {stream} --tenant {tenant} --report-only`"
-        )
-    }))
 }
 
 /// Gives `stream` the contract of `entry`, unless it has one. A renamed stream keeps its subjects. Returns a message if

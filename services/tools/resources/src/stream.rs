@@ -16,6 +16,8 @@ use crate::units::{Period, Size, bytes, check_name, is_default, millis, non_defa
 /// As in `meridian stream create`.
 const DEFAULT_PARTITIONS: u32 = 4;
 const MIN_RETENTION_MS: u64 = 60_000;
+/// Ends the description of a contract that `meridian backup restore` has made report-only.
+const SUSPENSION_MARKER: &str = " (suspended by backup restore)";
 
 /// A stream, which is the equivalent of a Kafka topic.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -307,6 +309,16 @@ impl StreamSpec {
 
     /// Fails if the existing stream cannot be changed to this spec.
     pub(crate) fn check_update(&self, current: &Self, revision: StreamRevision) -> Result<(), Error> {
+        if let Some(contract) = &current.contract
+            && contract.report_only
+            && contract.description.ends_with(SUSPENSION_MARKER)
+        {
+            return Err(Error::Conflict(
+                "a backup is being restored into the stream; wait for it, or run an interrupted restore again. To \
+                 abandon the restore, run `meridian schema contract STREAM --report-only=false`"
+                    .to_owned(),
+            ));
+        }
         let (old, new) = (current.partitions.unwrap_or_default(), self.partitions.unwrap_or_default());
         if new < old {
             return Err(Error::Immutable(format!(

@@ -95,6 +95,43 @@ fn restore_keeps_schemas_ids_and_contracts() {
 }
 
 #[test]
+fn restore_follows_apply() {
+    let (user, old_cluster) = start_old_cluster("");
+    user.run_ok(&format!("schema contract orders --value-enforcement payload {OLD}"));
+    user.run_ok(&format!("backup create backups {OLD}"));
+    let files = user.run_ok(&format!("export --yaml {OLD}"));
+    std::fs::write(user.0.path().join("bus.yaml"), files).unwrap();
+    let registry = describe_registry(&user, OLD);
+    old_cluster.stop();
+
+    // The files have only the latest version of `orders-value`, which gets the id of the event's older version.
+    let _new_cluster = DevCluster::start(&user, &user.0.path().join("new"), "");
+    let run = |line: &str| user.run_ok(&format!("{line} {NEW}"));
+    run("apply -f bus.yaml");
+    let contract = run("schema contract orders --json");
+    let error = user.run_err(&format!("backup restore backups {NEW}"));
+    assert!(error.contains("for a different schema"), "{error}");
+    assert!(consume(&user, "orders").is_empty());
+    for line in error.lines().filter(|line| line.starts_with("meridian schema delete")) {
+        run(line.trim_start_matches("meridian "));
+    }
+
+    // The contract would reject the event, whose version is soft-deleted.
+    run("backup restore backups");
+    assert_eq!(consume(&user, "orders"), [FIRST_ORDER]);
+    assert_eq!(describe_registry(&user, NEW), registry);
+    assert_eq!(run("schema contract orders --json"), contract);
+    run("diff -f bus.yaml");
+
+    // `apply` leaves the contract of an interrupted restore alone, and the next restore enforces it again.
+    let mut suspend = user.command(&format!("schema contract orders --report-only {NEW} --description"));
+    assert!(suspend.arg(" (suspended by backup restore)").output().unwrap().status.success());
+    assert!(user.run_err(&format!("apply -f bus.yaml {NEW}")).contains("a backup is being restored"));
+    run("backup restore backups");
+    assert_eq!(run("schema contract orders --json"), contract);
+}
+
+#[test]
 fn import_copies_a_registry_and_follows_new_versions() {
     let (user, _old_cluster) = start_old_cluster(" --secure --kafka");
     let home = user.0.path();

@@ -1,0 +1,77 @@
+//! Makes an existing stream's contract report-only while events are restored, because old events may violate it.
+//!
+//! The contract itself records the suspension, so the next run ends one that an interrupted run has left behind.
+
+use meridian_sdk::{Client, SdkError, v1};
+
+use crate::BackupError;
+use crate::restore::StreamPlan;
+use crate::schemas::read_contract;
+
+/// Ends the description of a suspended contract. `meridian apply` and the operator do not change a stream that has it.
+const SUSPENSION_MARKER: &str = " (suspended by backup restore)";
+
+/// Returns `None` if the contract rejects no events.
+fn suspended(contract: v1::StreamContract) -> Option<v1::StreamContract> {
+    let is_enforced =
+        !contract.report_only && (contract.key_enforcement != 0 || contract.value_enforcement != 0);
+    let description =
+        format!("{}{SUSPENSION_MARKER}", contract.description.trim_end_matches(SUSPENSION_MARKER));
+    is_enforced.then_some(v1::StreamContract { description, report_only: true, ..contract })
+}
+
+/// Returns `None` if no restore has suspended the contract.
+fn resumed(contract: v1::StreamContract) -> Option<v1::StreamContract> {
+    let description = contract.description.strip_suffix(SUSPENSION_MARKER)?.to_owned();
+    Some(v1::StreamContract { description, report_only: false, ..contract })
+}
+
+pub(crate) async fn suspend_contract(client: &Client, stream: &StreamPlan) -> Result<(), BackupError> {
+    update(client, stream, suspended).await
+}
+
+pub(crate) async fn resume_contract(client: &Client, stream: &StreamPlan) -> Result<(), BackupError> {
+    update(client, stream, resumed).await
+}
+
+async fn update(
+    client: &Client,
+    StreamPlan { tenant, name, .. }: &StreamPlan,
+    change: fn(v1::StreamContract) -> Option<v1::StreamContract>,
+) -> Result<(), BackupError> {
+    let admin = client.admin();
+    let Some(contract) = change(read_contract(&admin, name).await?) else { return Ok(()) };
+    let report_only = contract.report_only;
+    match admin.put_stream_contract(name, contract).await {
+        Ok(_) => Ok(()),
+        Err(SdkError::Refused(reason)) => Err(BackupError::Input(format!(
+            "cannot change the contract of {tenant}/{name}, which must be report-only while events are restored: \
+             {reason}. Run `meridian schema contract {name} --tenant {tenant} --report-only={report_only}`, then \
+             run the restore again to resume"
+        ))),
+        Err(error) => Err(error.into()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resumes_only_contracts_that_it_suspended() {
+        let enforced = v1::StreamContract {
+            description: "Orders".into(),
+            value_enforcement: v1::SchemaEnforcement::Payload.into(),
+            ..Default::default()
+        };
+        let during_restore = suspended(enforced.clone()).unwrap();
+        assert!(during_restore.report_only);
+        assert_eq!(suspended(during_restore.clone()), None);
+        assert_eq!(resumed(during_restore), Some(enforced.clone()));
+
+        for contract in [v1::StreamContract { report_only: true, ..enforced }, v1::StreamContract::default()]
+        {
+            assert_eq!((suspended(contract.clone()), resumed(contract)), (None, None));
+        }
+    }
+}

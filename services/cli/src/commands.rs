@@ -383,11 +383,34 @@ mod tests {
         }
     }
 
+    /// Clap rejects duplicates within one command, but lets an argument silently replace an inherited global one.
+    #[test]
+    fn no_argument_collides_with_a_shared_one() {
+        fn check(command: &clap::Command, path: &str, inherited: &[&clap::Arg]) {
+            for arg in command.get_arguments() {
+                for global in inherited {
+                    let has_same_flag = (arg.get_long().is_some() && arg.get_long() == global.get_long())
+                        || (arg.get_short().is_some() && arg.get_short() == global.get_short());
+                    assert!(arg.get_id() != global.get_id() && !has_same_flag, "{path}: {}", arg.get_id());
+                }
+                for other in command.get_arg_conflicts_with(arg) {
+                    let mut flags = [arg.get_long(), other.get_long()];
+                    flags.sort_unstable();
+                    assert_ne!(flags, [Some("endpoint"), Some("region")], "{path}");
+                }
+            }
+            let own = command.get_arguments().filter(|arg| arg.is_global_set());
+            let globals: Vec<_> = own.chain(inherited.iter().copied()).collect();
+            for subcommand in command.get_subcommands() {
+                check(subcommand, &format!("{path} {}", subcommand.get_name()), &globals);
+            }
+        }
+        check(&Cli::command(), "meridian", &[]);
+    }
+
     #[test]
     fn rejects_conflicting_target_options() {
         let endpoint_and_cluster = "meridian stream list --endpoint a:1 --cluster c.json";
         assert!(Cli::try_parse_from(endpoint_and_cluster.split(' ')).is_err());
-        let region_without_cluster = "meridian stream list --endpoint a:1 --region us";
-        assert!(Cli::try_parse_from(region_without_cluster.split(' ')).is_err());
     }
 }

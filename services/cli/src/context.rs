@@ -10,7 +10,7 @@ use meridian_sdk::settings::cluster_file::ClusterFile;
 use meridian_sdk::settings::contexts::{self, Context};
 use meridian_sdk::settings::credentials::Credentials;
 use meridian_sdk::settings::{current_context, env_var, overriding_env_vars};
-use meridian_sdk::{Client, ClientOptions, ContextName, CredentialFiles};
+use meridian_sdk::{Client, ClientOptions, ContextName, CredentialFiles, SettingsError};
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::output;
 use serde_json::{Value, json};
@@ -176,6 +176,7 @@ fn to_absolute_path(path: Option<PathBuf>) -> Result<Option<PathBuf>, Failure> {
 /// Checks that a client can be built from the context. Does not contact the cluster.
 fn validate(context: &Context) -> Result<(), Failure> {
     let endpoints = match &context.cluster {
+        None if context.region.is_some() => return Err(SettingsError::RegionWithEndpoints.into()),
         None => context.endpoints.clone(),
         Some(path) => {
             let file = ClusterFile::read(path)?;

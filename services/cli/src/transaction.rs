@@ -176,7 +176,7 @@ async fn list(args: List) -> Outcome {
 }
 
 async fn skip(args: Skip) -> Outcome {
-    let admin = args.target.region_client(args.timeout)?.admin();
+    let admin = args.target.region_admin(args.timeout).await?;
     let (admin, args) = (&admin, &args);
     let send_skip = |dry_run: bool| async move {
         let request = SkipTransactionsRequest {

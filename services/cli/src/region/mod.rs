@@ -70,7 +70,7 @@ pub async fn run(command: Command) -> Outcome {
         Command::SetReplication(args) => args,
         Command::Restore(args) => return restore::run(args).await,
     };
-    let admin = args.target.region_client(args.timeout)?.admin();
+    let admin = args.target.region_admin(args.timeout).await?;
     admin.set_replication(args.replicas).await?;
     let region = admin.topology().await?.region;
     eprintln!(

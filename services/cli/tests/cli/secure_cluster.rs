@@ -117,6 +117,21 @@ fn cluster_file_is_enough_to_use_secure_cluster() {
     // Start without TLS or authentication first.
     let dev_cluster = DevCluster::start(&user, &dir, "");
     user.run_ok(&with_cluster_option("stream create orders --partitions 2"));
+    // An endpoint forwards admin calls to the region that `--region` names. Other commands must not ignore the option.
+    let with_endpoint = |line: &str| format!("{line} --endpoint {}", first_node_endpoint(&cluster));
+    for region in ["us", "eu"] {
+        let output = user.run(&with_endpoint(&format!("region set-replication-factor 1 --region {region}")));
+        let stderr = String::from_utf8(output.stderr).unwrap();
+        assert!(
+            output.status.success() && stderr.contains(&format!("region {region} will keep")),
+            "{stderr}"
+        );
+    }
+    assert!(user.run_err(&with_endpoint("region set-replication 1 --region ap")).contains("use one of"));
+    for line in ["stream list", "publish orders --file -", "quota list", "context add saved"] {
+        let error = user.run_err(&with_endpoint(&format!("{line} --region eu")));
+        assert!(error.contains("--region needs --cluster"), "{line}: {error}");
+    }
     dev_cluster.stop();
 
     let dev_cluster = DevCluster::start(&user, &dir, " --secure");

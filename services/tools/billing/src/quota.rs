@@ -93,7 +93,7 @@ pub struct List {
     #[arg(long, value_name = "PRINCIPAL")]
     principal: Option<String>,
     /// Show the usage in this region. Default: the region of the node that responds.
-    #[arg(long, value_name = "REGION", conflicts_with = "endpoint")]
+    #[arg(long, value_name = "REGION")]
     region: Option<String>,
     /// Print JSON, one object per line.
     #[arg(long)]

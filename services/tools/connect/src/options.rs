@@ -14,8 +14,8 @@ pub struct ConnectionOptions {
     /// Path to the cluster.json written by `meridian dev`. Default: the value of MERIDIAN_CLUSTER.
     #[arg(long, value_name = "FILE", conflicts_with = "endpoint", help_heading = CONNECTION_HEADING)]
     pub cluster: Option<PathBuf>,
-    /// Region to connect to.
-    #[arg(long, value_name = "REGION", conflicts_with = "endpoint", help_heading = CONNECTION_HEADING)]
+    /// Region to connect to. With --endpoint, only commands that the node can forward to that region accept it.
+    #[arg(long, value_name = "REGION", help_heading = CONNECTION_HEADING)]
     pub region: Option<String>,
     /// Node to connect to: https://HOST:PORT or http://HOST:PORT. To list several nodes of one region, separate them
     /// with commas or repeat the option. The region's other nodes are discovered automatically. Default: the value of

@@ -204,6 +204,29 @@ impl Target {
         Ok(Settings::from(self.options.clone()).resolve()?)
     }
 
+    /// Like `resolve_settings`, but accepts `--region` with endpoints, which forward admin calls to any region.
+    fn resolve_settings_for_admin(&self) -> Result<ResolvedSettings, Failure> {
+        let settings = Settings::from(self.options.clone());
+        match settings.resolve() {
+            Err(SettingsError::RegionWithEndpoints) => {
+                let resolved = Settings { region: None, ..settings }.resolve()?;
+                Ok(ResolvedSettings { region: self.options.region.clone(), ..resolved })
+            }
+            result => Ok(result?),
+        }
+    }
+
+    /// Returns an admin client for exactly one region. The endpoints need not be in the region that `--region` names.
+    pub async fn region_admin(&self, retry_for: Duration) -> Result<Admin, Failure> {
+        let settings = self.resolve_settings_for_admin()?;
+        let client = client(&settings, settings.endpoints()?, retry_for)?;
+        let (Destination::Nodes(_), Some(name)) = (&settings.destination, &settings.region) else {
+            return Ok(client.admin());
+        };
+        let (admin, regions) = Box::pin(discover_regions(client, &settings)).await?;
+        Ok(admin.at(regions.into_iter().filter(|(region, _)| region == name).flat_map(|(_, nodes)| nodes)))
+    }
+
     /// Returns a client for exactly one region, as needed to publish or consume.
     pub fn region_client(&self, retry_for: Duration) -> Result<Client, Failure> {
         let settings = self.resolve_settings()?;
@@ -217,7 +240,7 @@ impl Target {
 
     /// Returns whether a `cluster.json` lists every region's endpoints, so that each can be queried directly.
     pub fn has_cluster_file(&self) -> Result<bool, Failure> {
-        Ok(matches!(self.resolve_settings()?.destination, Destination::Cluster(_)))
+        Ok(matches!(self.resolve_settings_for_admin()?.destination, Destination::Cluster(_)))
     }
 
     /// Returns a client for the selected region, or for the nodes of all regions if none is selected. Use it for data
@@ -236,11 +259,11 @@ impl Target {
     /// Returns a client for the region that `--region` or `--endpoint` selects. With only a cluster file, returns one
     /// client per region.
     pub async fn selected_region_clients(&self, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
-        let settings = self.resolve_settings()?;
+        let settings = self.resolve_settings_for_admin()?;
         match &settings.destination {
             Destination::Cluster(_) if settings.region.is_none() => self.all_region_clients(retry_for).await,
             _ => {
-                let admin = self.region_client(retry_for)?.admin();
+                let admin = Box::pin(self.region_admin(retry_for)).await?;
                 let name = admin.topology().await?.region;
                 Ok(vec![RegionClient { name, admin }])
             }
@@ -249,7 +272,7 @@ impl Target {
 
     /// Returns the display names of the nodes in `topology`.
     pub fn node_names(&self, topology: &GetTopologyResponse) -> Result<NodeNames, Failure> {
-        let destination = self.resolve_settings()?.destination;
+        let destination = self.resolve_settings_for_admin()?.destination;
         let file = if let Destination::Cluster(file) = &destination { Some(file) } else { None };
         Ok(NodeNames::new(file, &topology.nodes))
     }
@@ -282,12 +305,13 @@ impl Target {
     /// Returns a client for every region. With a cluster file, each client connects directly to its region. Otherwise,
     /// calls are routed through the endpoints that the user gave.
     pub async fn all_region_clients(&self, retry_for: Duration) -> Result<Vec<RegionClient>, Failure> {
-        let settings = self.resolve_settings()?;
+        let settings = self.resolve_settings_for_admin()?;
         let file = match &settings.destination {
             Destination::Unspecified => return Err(SettingsError::NoCluster.into()),
             Destination::Cluster(file) => file,
             Destination::Nodes(nodes) => {
-                let (admin, regions) = discover_regions(client(&settings, nodes.clone(), retry_for)?).await?;
+                let (admin, regions) =
+                    discover_regions(client(&settings, nodes.clone(), retry_for)?, &settings).await?;
                 let to_region_client = |(name, nodes)| RegionClient { name, admin: admin.at(nodes) };
                 return Ok(regions.into_iter().map(to_region_client).collect());
             }
@@ -302,12 +326,13 @@ impl Target {
 
     /// Returns one client per node, grouped by region.
     pub async fn node_clients(&self, retry_for: Duration) -> Result<Vec<(String, Vec<Admin>)>, Failure> {
-        let settings = self.resolve_settings()?;
+        let settings = self.resolve_settings_for_admin()?;
         let file = match &settings.destination {
             Destination::Unspecified => return Err(SettingsError::NoCluster.into()),
             Destination::Cluster(file) => file,
             Destination::Nodes(nodes) => {
-                let (admin, regions) = discover_regions(client(&settings, nodes.clone(), retry_for)?).await?;
+                let (admin, regions) =
+                    discover_regions(client(&settings, nodes.clone(), retry_for)?, &settings).await?;
                 let connect_to_nodes =
                     |nodes: Vec<NodeId>| nodes.into_iter().map(|node| admin.at([node])).collect();
                 return Ok(regions
@@ -330,8 +355,12 @@ impl Target {
     }
 }
 
-/// Returns an admin client and the nodes of each region, according to the connected node.
-async fn discover_regions(client: Client) -> Result<(Admin, Vec<(String, Vec<NodeId>)>), Failure> {
+/// Returns an admin client and the nodes of each region, according to the connected node. Fails if the selected region is
+/// not among them.
+async fn discover_regions(
+    client: Client,
+    settings: &ResolvedSettings,
+) -> Result<(Admin, Vec<(String, Vec<NodeId>)>), Failure> {
     let admin = client.admin();
     let topology = admin.topology().await?;
     // A region has no nodes yet just after it is added.
@@ -346,6 +375,13 @@ async fn discover_regions(client: Client) -> Result<(Admin, Vec<(String, Vec<Nod
         (region.name.clone(), nodes)
     });
     let regions: Vec<_> = regions.collect();
+    let names: Vec<&str> = regions.iter().map(|(name, _)| name.as_str()).collect();
+    if let Some(name) = settings.region.as_deref().filter(|name| !names.contains(name)) {
+        let names = names.join(", ");
+        return Err(Failure::bad_input(format!(
+            "region {name} does not exist or has no nodes; use one of: {names}"
+        )));
+    }
     match regions.iter().find(|(_, nodes)| nodes.is_empty()) {
         Some((name, _)) => Err(Failure::bad_input(format!(
             "cannot connect to region {name}: the cluster reports no nodes in that region; use --cluster"

@@ -151,8 +151,8 @@ impl From<SettingsError> for Failure {
                 format!("no region specified: add --region with one of: {names}")
             }
             SettingsError::RegionWithEndpoints => {
-                "--region works only with --cluster, because an endpoint already determines the region; \
-                 add --cluster or remove --region"
+                "--region needs --cluster in this command, because an endpoint already determines the region; \
+                 remove --region and use an endpoint of that region, or use --cluster"
                     .to_owned()
             }
             SettingsError::PlaintextEndpoint(url) => format!(

@@ -38,8 +38,14 @@ pub struct Queue {
 }
 
 impl Queue {
+    /// Tenants go first. Until a tenant is ready, each job of its resources only costs a status write that says so.
     pub fn push(&mut self, key: Key) {
-        if self.queued.insert(key.clone()) {
+        if !self.queued.insert(key.clone()) {
+            return;
+        }
+        if key.kind == Kind::Tenant {
+            self.ready.push_front(key);
+        } else {
             self.ready.push_back(key);
         }
     }
@@ -133,6 +139,14 @@ mod tests {
         assert_eq!(start_all(&mut queue, now), ["a2"]);
         queue.finish(key("b1"), Next::Never, now);
         assert_eq!(start_all(&mut queue, now), ["b1"]);
+    }
+
+    #[test]
+    fn tenants_run_before_waiting_resources() {
+        let mut queue = Queue::default();
+        queue.push(key("a"));
+        queue.push(Key { kind: Kind::Tenant, ..key("t") });
+        assert_eq!(start_all(&mut queue, Instant::now()), ["t", "a"]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Plans, applies, deletes and exports resources of any kind in one cluster.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -28,7 +28,10 @@ where
     F: Future + Send + 'a,
     F::Output: Send + 'a,
 {
-    stream::iter(futures).buffered(CONCURRENCY).collect::<Vec<_>>().boxed()
+    // With `buffered`, one call that is being retried would keep all later calls from starting.
+    let numbered = futures.enumerate().map(|(index, future)| future.map(move |output| (index, output)));
+    let results = stream::iter(numbered).buffer_unordered(CONCURRENCY).collect::<BTreeMap<_, _>>();
+    results.map(|results| results.into_values().collect::<Vec<_>>()).boxed()
 }
 
 /// The reconcilers for one cluster. Regional groups belong to the region that the client connects to.

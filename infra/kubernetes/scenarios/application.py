@@ -3,10 +3,11 @@
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime
 
 from .. import api, installation
 from ..api import Object
-from ..harness import Namespace, check, collection, expect_rejection, is_ready, log, scenario, wait
+from ..harness import Namespace, check, collection, condition, expect_rejection, is_ready, log, scenario, wait
 from ..region import Region
 
 STREAM, GROUP, SCHEMA = "MeridianStream", "MeridianGroup", "MeridianSchema"
@@ -174,16 +175,25 @@ def many_streams(namespace: Namespace) -> None:
     log(f"creating {STREAM_COUNT} resources")
     with ThreadPoolExecutor(16) as pool:
         list(pool.map(lambda index: app.create(STREAM, f"s{index}", {"partitions": 1}), range(STREAM_COUNT)))
-    start = time.monotonic()
     installation.install()
     wait("all streams are ready", lambda: ready_streams() >= STREAM_COUNT)
-    log(f"FIGURE: {STREAM_COUNT} streams reconciled {time.monotonic() - start:.0f} s after `helm install`")
     check(len(streams(region, tenant)) == STREAM_COUNT, "some streams are missing")
     resources = app.items(STREAM)
     check(all(map(is_ready, resources)), "some resources are not ready")
+    # These timestamps exclude Helm, the start of the pod and the gauge's delay. Their resolution is one second.
+    containers = [status for pod in installation.pods() for status in pod["status"]["containerStatuses"]]
+    check(not any(status["restartCount"] for status in containers), "the operator has restarted")
+    start = min(datetime.fromisoformat(status["state"]["running"]["startedAt"]) for status in containers)
+    end = max(datetime.fromisoformat(condition(resource)["lastTransitionTime"]) for resource in resources)
+    log(f"FIGURE: {STREAM_COUNT} streams reconciled {(end - start).total_seconds():.0f} s after the operator started")
 
     before = installation.cpu_seconds()
     time.sleep(IDLE_SECONDS)
     share = (installation.cpu_seconds() - before) / IDLE_SECONDS
     log(f"FIGURE: idle operator with {STREAM_COUNT} streams: {share:.2%} of one core")
     check(resources == app.items(STREAM), "the idle operator wrote to resources")
+
+    # The deletion of the namespace would delete them one at a time.
+    log(f"deleting {STREAM_COUNT} resources")
+    with ThreadPoolExecutor(16) as pool:
+        list(pool.map(lambda index: api.request("DELETE", app.path(STREAM, f"s{index}")), range(STREAM_COUNT)))

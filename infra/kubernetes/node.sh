@@ -37,7 +37,7 @@ retry() { until "$@" >/dev/null 2>&1; do sleep 0.3; done; }
 
 start etcd kube-apiserver containerd
 
-# Every pod's sandbox runs this image. Tests also use it as a shell and as a broken node image.
+# Every pod's sandbox runs this image. Tests also use it as a shell, and as a node image that hangs.
 mkdir -p tmp/busybox/bin
 cp "$KUBERNETES_TOOLS/debian/bin/busybox" tmp/busybox/bin
 for name in $(tmp/busybox/bin/busybox --list); do

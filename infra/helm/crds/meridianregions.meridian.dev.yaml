@@ -1095,6 +1095,12 @@ spec:
                       type: object
                     type: array
                 type: object
+              progressDeadlineSeconds:
+                default: 600
+                description: Time after which a pod that is not ready is reported as failing.
+                maximum: 604800.0
+                minimum: 1.0
+                type: integer
               regionName:
                 description: |-
                   Name of the region in the cluster. Defaults to the name of this resource. A removed region's name

@@ -138,16 +138,20 @@ def bad_change(namespace: Namespace) -> None:
     load = Load(region)
     changes: list[tuple[dict[str, object], str]] = [
         ({"image": f"{NODE_IMAGE}-missing"}, "ErrImageNeverPull"),
-        ({"image": "busybox:local"}, "exited with code"),
+        # The operator's command has no subcommand `format`.
+        ({"image": installation.OPERATOR_IMAGE}, "exited with code"),
+        # This image runs `sleep inf`.
+        ({"image": "busybox:local", "progressDeadlineSeconds": 15}, "init container has not exited"),
         ({"config": "[no_such_section]\nkey = 1\n"}, "no_such_section"),
     ]
     for change, cause in changes:
         pods = region.uids("Pod")
         region.patch(**change)
-        region.wait_not_ready(cause)
+        reason = region.wait_not_ready(cause)["reason"]
+        check(reason == "RolloutStopped", f"{change} is reported as {reason}")
         check(is_ready(namespace.get("MeridianStream", "orders")), "the stream is no longer ready")
         check(condition(region.get(), "Available").get("status") == "True", "the region is no longer available")
-        region.patch(image=NODE_IMAGE, config=None)
+        region.patch(image=NODE_IMAGE, config=None, progressDeadlineSeconds=None)
         region.wait_ready(min_pods=2)
         check(len(pods - region.uids("Pod")) <= 1, f"{change} reached more than one node")
     region.check_members()

@@ -119,6 +119,10 @@ pub struct RegionSpec {
     /// Additional `node.toml` settings, as TOML. A change restarts one node at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub config: Option<String>,
+    /// Time after which a pod that is not ready is reported as failing.
+    #[serde(default = "default_progress_deadline")]
+    #[schemars(range(min = 1, max = 604800))]
+    pub progress_deadline_seconds: u32,
     /// Source of the nodes' TLS certificates.
     #[serde(default)]
     pub certificates: Certificates,
@@ -136,6 +140,10 @@ fn three() -> u32 {
 
 fn default_shards() -> u32 {
     16
+}
+
+fn default_progress_deadline() -> u32 {
+    600
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]

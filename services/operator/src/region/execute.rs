@@ -24,6 +24,10 @@ use super::step_error::StepError;
 use super::store::config_map_name;
 use crate::finalizer;
 
+/// Grace period for restarting a pod whose node is not running. It has nothing to hand over, and a hung init container
+/// may ignore SIGTERM.
+const IDLE_POD_GRACE_SECONDS: u32 = 2;
+
 pub struct Executor<'a> {
     pub client: &'a kube::Client,
     pub cluster: Cluster<'a>,
@@ -46,7 +50,9 @@ impl Executor<'_> {
             }
             Step::DeleteUnboundClaim(id) => {
                 let claim = self.objects.claims.get(id);
-                self.delete_observed(claim, claim.and_then(|claim| claim.resource_version())).await?;
+                let resource_version = claim.and_then(|claim| claim.resource_version());
+                let preconditions = Preconditions { uid: None, resource_version };
+                self.delete_observed(claim, DeleteParams::default().preconditions(preconditions)).await?;
             }
             Step::ResizeClaim(id) => {
                 let patch =
@@ -64,17 +70,22 @@ impl Executor<'_> {
                 self.patch::<Pod>(*id, json!({"metadata": {"annotations": {REFRESHED_ANNOTATION: now}}}))
                     .await?;
             }
-            Step::DeletePod(id) => self.delete_observed(self.objects.pods.get(id), None).await?,
+            Step::DeletePod(id) => {
+                self.delete_observed(self.objects.pods.get(id), DeleteParams::default()).await?
+            }
             Step::RestartPod(id) => {
                 self.check_new_pod(*id).await?;
-                self.delete_observed(self.objects.pods.get(id), None).await?;
+                let is_idle = self.observed.pods.get(id).is_some_and(|pod| !pod.is_running);
+                let grace_period_seconds = is_idle.then_some(IDLE_POD_GRACE_SECONDS);
+                let params = DeleteParams { grace_period_seconds, ..DeleteParams::default() };
+                self.delete_observed(self.objects.pods.get(id), params).await?;
             }
             Step::Forget(id) => {
-                self.delete_observed(self.objects.pods.get(id), None).await?;
+                self.delete_observed(self.objects.pods.get(id), DeleteParams::default()).await?;
                 let name = render::node_name(region, *id);
                 Box::pin(self.api::<ConfigMap>().delete_opt(&name, &DeleteParams::default())).await?;
                 if region.spec.deletion_policy == DeletionPolicy::Delete {
-                    self.delete_observed(self.objects.claims.get(id), None).await?;
+                    self.delete_observed(self.objects.claims.get(id), DeleteParams::default()).await?;
                 }
                 return Ok(Some(state.with(|state| state.nodes.retain(|node| node.id != *id))));
             }
@@ -118,17 +129,12 @@ impl Executor<'_> {
     }
 
     /// Deletes exactly the object that was observed, and never a successor of the same name.
-    async fn delete_observed<K>(
-        &self,
-        object: Option<&K>,
-        resource_version: Option<String>,
-    ) -> Result<(), StepError>
+    async fn delete_observed<K>(&self, object: Option<&K>, mut params: DeleteParams) -> Result<(), StepError>
     where
         K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned,
     {
         let Some(object) = object else { return Ok(()) };
-        let preconditions = Some(Preconditions { uid: object.uid(), resource_version });
-        let params = DeleteParams { preconditions, ..DeleteParams::default() };
+        params.preconditions.get_or_insert_default().uid = object.uid();
         Box::pin(self.api::<K>().delete_opt(&object.name_any(), &params)).await?;
         Ok(())
     }

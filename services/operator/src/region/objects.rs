@@ -128,7 +128,7 @@ pub fn claim_view(claim: &PersistentVolumeClaim) -> ClaimView {
 }
 
 /// `revision` is the one that the spec gives the pod.
-pub fn pod_view(pod: &Pod, revision: Option<&str>, now: Timestamp) -> PodView {
+pub fn pod_view(pod: &Pod, revision: Option<&str>, deadline_seconds: u32, now: Timestamp) -> PodView {
     let no_status = PodStatus::default();
     let status = pod.status.as_ref().unwrap_or(&no_status);
     let annotation = |name: &str| pod.annotations().get(name).map(String::as_str);
@@ -141,11 +141,9 @@ pub fn pod_view(pod: &Pod, revision: Option<&str>, now: Timestamp) -> PodView {
             format!("the pod cannot be scheduled: {}", condition.message.as_deref().unwrap_or_default())
         });
     let refreshed_at = annotation(REFRESHED_ANNOTATION).and_then(|time| time.parse::<i64>().ok());
-    let is_running =
-        |container: &ContainerStatus| container.state.as_ref().is_some_and(|state| state.running.is_some());
     PodView {
         is_current: revision.is_some() && annotation(REVISION_ANNOTATION) == revision,
-        is_running: status.container_statuses.iter().flatten().any(is_running),
+        is_running: is_any_running(status.container_statuses.as_deref()),
         is_ready: condition("Ready").is_some_and(|condition| condition.status == "True"),
         is_terminating: pod.metadata.deletion_timestamp.is_some(),
         has_ended: matches!(status.phase.as_deref(), Some("Failed" | "Succeeded")),
@@ -154,7 +152,46 @@ pub fn pod_view(pod: &Pod, revision: Option<&str>, now: Timestamp) -> PodView {
         is_refreshing: refreshed_at
             .is_some_and(|time| (now.as_second() - time).abs() < REFRESH_INTERVAL_SECONDS),
         problem: scheduling_problem.or_else(|| containers().find_map(container_problem)),
+        overdue: describe_overdue(pod, status, deadline_seconds, now),
     }
+}
+
+fn is_any_running(containers: Option<&[ContainerStatus]>) -> bool {
+    let mut states = containers.into_iter().flatten().filter_map(|container| container.state.as_ref());
+    states.any(|state| state.running.is_some())
+}
+
+/// Describes a pod that has been unready, or terminating, for `deadline_seconds`. The text omits the elapsed time,
+/// because each new message causes an event.
+fn describe_overdue(pod: &Pod, status: &PodStatus, deadline_seconds: u32, now: Timestamp) -> Option<String> {
+    let ready = status.conditions.iter().flatten().find(|condition| condition.type_ == "Ready");
+    let deleted_at = pod.metadata.deletion_timestamp.as_ref();
+    let since = match ready {
+        _ if deleted_at.is_some() => deleted_at,
+        Some(ready) if ready.status == "True" => None,
+        Some(ready) => ready.last_transition_time.as_ref(),
+        None => pod.metadata.creation_timestamp.as_ref(),
+    }?;
+    if now.as_second() - since.0.as_second() < i64::from(deadline_seconds) {
+        return None;
+    }
+    let name = pod.name_any();
+    let see_events = format!("see `kubectl describe pod {name}`");
+    let (fault, remedy) = if deleted_at.is_some() {
+        ("the pod has not stopped", format!("if its machine is gone for good, force-delete pod {name}"))
+    } else if pod.spec.as_ref().is_none_or(|spec| spec.node_name.is_none()) {
+        ("the pod has not been scheduled", see_events)
+    } else if is_any_running(status.init_container_statuses.as_deref()) {
+        ("the init container has not exited", format!("check spec.image, and {see_events}"))
+    } else if is_any_running(status.container_statuses.as_deref()) {
+        let remedy = format!(
+            "it may still be rebuilding its index, catching up or waiting for other nodes; see `kubectl logs {name}`"
+        );
+        ("the node is running, but has not become ready", remedy)
+    } else {
+        ("the pod's containers have not started", see_events)
+    };
+    Some(format!("{fault} within {deadline_seconds} s (spec.progressDeadlineSeconds); {remedy}"))
 }
 
 fn reported_disk(container: &ContainerStatus) -> Option<String> {
@@ -199,7 +236,39 @@ mod tests {
     fn view(format_state: Value, last_state: Value) -> PodView {
         let container = json!({"name": FORMAT_CONTAINER, "state": format_state, "lastState": last_state});
         let pod = json!({"metadata": {}, "status": {"initContainerStatuses": [container]}});
-        pod_view(&serde_json::from_value(pod).unwrap(), None, Timestamp::UNIX_EPOCH)
+        pod_view(&serde_json::from_value(pod).unwrap(), None, 600, Timestamp::UNIX_EPOCH)
+    }
+
+    #[test]
+    fn names_what_an_overdue_pod_has_not_done() {
+        let time = |second: i64| Timestamp::from_second(second).unwrap();
+        let overdue = |pod: &Value, second: i64| {
+            pod_view(&serde_json::from_value(pod.clone()).unwrap(), None, 600, time(second)).overdue
+        };
+        let check = |pod: &Value, since: i64, fault: &str| {
+            assert_eq!(overdue(pod, since + 599), None);
+            let message = overdue(pod, since + 600).unwrap();
+            assert!(message.contains(fault), "{message}");
+        };
+        let mut pod = json!({"metadata": {"name": "eu-1", "creationTimestamp": time(0).to_string()}});
+        check(&pod, 0, "has not been scheduled");
+        pod["spec"] = json!({"nodeName": "machine", "containers": []});
+        check(&pod, 0, "containers have not started");
+
+        let running = json!([{"state": {"running": {}}}]);
+        pod["status"] = json!({"initContainerStatuses": running});
+        check(&pod, 0, "init container has not exited");
+
+        // An old pod gets the whole deadline again when it stops being ready.
+        let unready =
+            json!({"type": "Ready", "status": "False", "lastTransitionTime": time(5000).to_string()});
+        pod["status"] = json!({"containerStatuses": running, "conditions": [unready]});
+        check(&pod, 5000, "has not become ready");
+        pod["status"]["conditions"][0]["status"] = json!("True");
+        assert_eq!(overdue(&pod, 9000), None);
+
+        pod["metadata"]["deletionTimestamp"] = json!(time(9000).to_string());
+        check(&pod, 9000, "has not stopped");
     }
 
     #[test]

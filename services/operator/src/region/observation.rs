@@ -55,6 +55,8 @@ pub struct PodView {
     pub is_refreshing: bool,
     /// Why the pod cannot be scheduled or started.
     pub problem: Option<String>,
+    /// What the pod has failed to do within the progress deadline. A running node may only be slow.
+    pub overdue: Option<String>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -136,6 +138,14 @@ pub struct ShardView {
     pub in_sync: BTreeSet<u32>,
     /// Whether a replica is being added, moved or removed.
     pub is_changing: bool,
+}
+
+impl PodView {
+    /// Whether the node is not expected to start. The progress deadline never makes a running node count as failed,
+    /// because a restart would discard its work.
+    pub fn has_failed(&self) -> bool {
+        self.problem.is_some() || (self.overdue.is_some() && !self.is_running)
+    }
 }
 
 impl CatalogView {

@@ -78,7 +78,11 @@ pub async fn reconcile(
     let now = Timestamp::now();
     let mut pods = BTreeMap::new();
     for (id, pod) in &objects.pods {
-        pods.insert(*id, objects::pod_view(pod, current.revision(*id).ok().as_deref(), now));
+        let revision = current.revision(*id).ok();
+        pods.insert(
+            *id,
+            objects::pod_view(pod, revision.as_deref(), region.spec.progress_deadline_seconds, now),
+        );
     }
     let accepted_losses = region.annotations().get(ACCEPT_DATA_LOSS_ANNOTATION).map_or("", String::as_str);
     let mut observed = Observation {

@@ -15,10 +15,9 @@ pub fn check(input: Input<'_>) -> Option<Plan> {
                 format!("node {id} has no volume: {problem}"),
             ));
         }
-        let pod = observed.pods.get(&id).filter(|pod| !pod.is_terminating);
-        if let Some(problem) = pod.and_then(|pod| pod.problem.as_ref()) {
-            return Some(Plan::blocked("NodeFailing", format!("node {id} does not start: {problem}")));
-        }
+    }
+    if let Some((id, cause)) = input.failing_node(|_| true) {
+        return Some(Plan::blocked("NodeFailing", format!("node {id} is not ready: {cause}")));
     }
     let reason = |node_state: NodeState| match (state.phase, node_state) {
         (Phase::Running, NodeState::Pending) => "AddingNode",

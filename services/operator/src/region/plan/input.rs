@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::region::crd::{NodeRecord, NodeState, RegionSpec};
-use crate::region::observation::{CatalogRegion, Observation};
+use crate::region::observation::{CatalogRegion, Observation, PodView};
 use crate::region::state::RegionState;
 
 #[derive(Clone, Copy)]
@@ -45,6 +45,18 @@ impl<'a> Input<'a> {
     pub fn unhealthy_member(self, except: Option<u32>) -> Option<u32> {
         let mut ids = self.state.nodes_in(NodeState::Member).map(|node| node.id);
         ids.find(|id| Some(*id) != except && !self.observed.is_healthy(*id))
+    }
+
+    /// Returns an active node whose pod has a problem or is overdue, and the cause. Running nodes come last, because
+    /// they may be waiting for the others.
+    pub fn failing_node(self, is_relevant: impl Fn(&PodView) -> bool) -> Option<(u32, &'a str)> {
+        let failures = self.state.active_nodes().filter_map(|node| {
+            let pod = self.observed.pods.get(&node.id).filter(|pod| is_relevant(pod))?;
+            let problem = pod.problem.as_deref().filter(|_| !pod.is_terminating);
+            let rank = (problem.is_none(), pod.is_running && !pod.is_terminating);
+            Some((rank, node.id, problem.or(pod.overdue.as_deref())?))
+        });
+        failures.min().map(|(_, id, cause)| (id, cause))
     }
 
     /// Whether no node is being added or removed.

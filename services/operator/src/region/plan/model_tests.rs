@@ -18,6 +18,8 @@ use crate::region::state::RegionState;
 
 /// An image that cannot be pulled.
 pub const BAD_IMAGE: &str = "bad";
+/// An image whose init container never exits.
+pub const HUNG_IMAGE: &str = "hung";
 const SHARDS: usize = 10;
 
 #[derive(Default)]
@@ -276,6 +278,8 @@ impl World {
             self.pods.remove(&id);
         } else if pod.image == BAD_IMAGE {
             pod.view.problem = Some("ErrImagePull".to_owned());
+        } else if pod.image == HUNG_IMAGE {
+            // The pod makes no progress, and reports no problem.
         } else if pod.view.is_running {
             pod.view.is_ready = self.nodes.get(&id) == pod.view.disk.as_ref();
         } else if let Some(claim) = self.claims.get_mut(&id) {

@@ -65,7 +65,7 @@ pub fn restart_stopped_node(input: Input<'_>) -> Option<Plan> {
         observed.pods.get(id).is_some_and(|pod| pod.is_current && pod.is_running && pod.problem.is_none())
     });
     let (id, _) = outdated_nodes(input).find(|(id, pod)| {
-        let is_failing = pod.problem.is_some();
+        let is_failing = pod.has_failed();
         // A pod that is merely starting may be about to restore the region's redundancy.
         let is_dispensable = input.has_stable_membership() && input.unhealthy_member(Some(*id)).is_none();
         let may_try = state.canaries.contains(id)
@@ -85,14 +85,10 @@ pub fn restart_next_node(input: Input<'_>) -> Option<Plan> {
         return Some(Plan::blocked(problem.reason, problem.message.clone()));
     }
     let (id, _) = outdated_nodes(input).min_by_key(|(id, _)| !state.canaries.contains(id))?;
-    let failure = state.active_nodes().find_map(|node| {
-        let pod = observed.pods.get(&node.id).filter(|pod| pod.is_current && !pod.is_terminating)?;
-        Some((node.id, pod.problem.as_ref()?))
-    });
-    if let Some((failed, problem)) = failure {
+    if let Some((failed, cause)) = input.failing_node(|pod| pod.is_current && !pod.is_terminating) {
         let message = format!(
-            "node {failed} does not start with the new spec, so no other node is restarted; correct the spec to \
-             continue. Cause: {problem}"
+            "node {failed} is not ready with the new spec; no other node is restarted until it is ready or you \
+             correct the spec. Cause: {cause}"
         );
         return Some(Plan::blocked("RolloutStopped", message));
     }

@@ -2,11 +2,11 @@
 
 use rand::RngExt as _;
 
-use super::model_tests::{BAD_IMAGE, World};
+use super::model_tests::{BAD_IMAGE, HUNG_IMAGE, World};
 use super::{Action, Plan, Step, plan};
 use crate::region::crd::NodeState;
 use crate::region::observation::{
-    CatalogNode, CatalogRegion, CatalogView, Deletion, Lifecycle, Observation, Problem,
+    CatalogNode, CatalogRegion, CatalogView, Deletion, Lifecycle, Observation, PodView, Problem,
 };
 use crate::region::render::ClusterSeed;
 use crate::region::state::Phase;
@@ -41,6 +41,16 @@ fn decide_beyond_saves(world: &mut World, observed: &Observation) -> Plan {
     plans
         .find(|plan| !matches!(plan.action, Action::Execute(Step::Save(_))))
         .expect("the planner keeps saving")
+}
+
+/// Makes a pod unready for longer than the progress deadline.
+fn make_overdue(observed: &mut Observation, id: u32, is_running: bool) {
+    let pod = observed.pods.get_mut(&id).unwrap();
+    *pod = PodView { is_running, is_ready: false, overdue: Some("too slow".to_owned()), ..pod.clone() };
+    observed.responding.remove(&id);
+    if let Some(placement) = &mut observed.placement {
+        placement.live.remove(&id);
+    }
 }
 
 fn region(lifecycle: Lifecycle, founders: &[u32]) -> CatalogRegion {
@@ -93,6 +103,49 @@ fn bad_image_stops_one_node_even_if_other_pods_are_deleted() {
     world.spec.image = "v2".to_owned();
     assert_eq!(world.settle().reason, "Ready");
     assert!(world.pods.values().all(|pod| pod.image == "v2"));
+}
+
+#[test]
+fn hung_pod_stops_the_rollout_at_the_deadline_and_a_corrected_spec_does_not_wait_for_it() {
+    for corrected in ["v1", "v2"] {
+        let mut world = running(1);
+        world.spec.image = HUNG_IMAGE.to_owned();
+        let waiting = world.settle();
+        assert_eq!((waiting.action, waiting.reason), (Action::Wait, "Updating"));
+
+        for is_running in [false, true] {
+            let mut observed = world.observe();
+            make_overdue(&mut observed, 1, is_running);
+            let stopped = world.plan(&observed);
+            assert_eq!((stopped.action, stopped.reason), (Action::Blocked, "RolloutStopped"));
+            assert!(stopped.message.contains("too slow"), "{}", stopped.message);
+        }
+
+        world.spec.image = corrected.to_owned();
+        assert_eq!(world.settle().reason, "Ready");
+        assert!(world.pods.values().all(|pod| pod.image == corrected));
+    }
+}
+
+#[test]
+fn deadline_never_restarts_a_running_node() {
+    let mut world = running(1);
+    world.spec.nodes = 5;
+    assert_eq!(world.settle().reason, "Ready");
+    let mut observed = world.observe();
+    make_overdue(&mut observed, 4, true);
+    make_overdue(&mut observed, 5, false);
+    let failing = world.plan(&observed);
+    assert_eq!((failing.action, failing.reason), (Action::Blocked, "NodeFailing"));
+    assert_eq!(failing.message, "node 5 is not ready: too slow");
+
+    world.spec.image = "v2".to_owned();
+    let mut observed = world.observe();
+    make_overdue(&mut observed, 4, true);
+    make_overdue(&mut observed, 5, true);
+    assert_eq!(world.plan(&observed).action, Action::Blocked);
+    make_overdue(&mut observed, 5, false);
+    assert_eq!(decide_beyond_saves(&mut world, &observed).action, Action::Execute(Step::RestartPod(5)));
 }
 
 #[test]

@@ -1,19 +1,25 @@
 """Invalid or untimely changes to a region. Each gets a rejection or a condition that names the cause."""
 
+import http.client
 import os
+import re
 import signal
 import subprocess
 import time
+from contextlib import closing
 from pathlib import Path
 
 from .. import api, installation
-from ..harness import NODE_IMAGE, Namespace, check, expect_rejection, log, scenario, wait
+from ..api import Object
+from ..harness import NODE_IMAGE, Namespace, check, collection, expect_rejection, log, scenario, wait
 from ..installation import NEWER_NODE_IMAGE
 from ..load import Load
 from ..region import Region
 from .operations import CLAIM, images, wait_until_deleted
 
 API_OUTAGE_SECONDS = 600
+# The operator notices an outage only with its next request.
+MIN_REPORTED_OUTAGE_SECONDS = API_OUTAGE_SECONDS - 30
 
 
 @scenario
@@ -66,11 +72,33 @@ def is_api_ready() -> bool:
         return False
 
 
+def outage_metric(operator: Object) -> int:
+    with closing(http.client.HTTPConnection(operator["status"]["podIP"], 8080, timeout=30)) as connection:
+        connection.request("GET", "/metrics")
+        metrics = connection.getresponse().read().decode()
+    return int(re.findall(r"^meridian_operator_api_server_outage_seconds (\d+)", metrics, re.MULTILINE)[0])
+
+
+def check_outage_reports(namespace: Namespace, operators: list[Object]) -> None:
+    def find_event() -> Object | None:
+        return next((event for event in namespace.items("Event") if event["reason"] == "ApiServerUnavailable"), None)
+
+    event = wait("the region has an event about the outage", find_event)
+    log(f"{event['reason']}: {event['message']}")
+    check((event["type"], event["involvedObject"]["name"]) == ("Warning", "eu"), f"unexpected event {event}")
+    seconds = int(re.findall(r"for (\d+) s.*Cause: \S", event["message"])[0])
+    check(seconds >= MIN_REPORTED_OUTAGE_SECONDS, f"the event reports an outage of only {seconds} s")
+    wait("the outage metric is 0", lambda: not any(map(outage_metric, operators)))
+    for name in (operator["metadata"]["name"] for operator in operators):
+        output = api.text(f"{collection('Pod', installation.NAMESPACE)}/{name}/log")
+        check("on the Kubernetes API server, retrying" in output, f"operator {name} did not log the outage")
+
+
 @scenario
 def api_server_away(namespace: Namespace) -> None:
     region = Region(namespace)
     load = Load(region)
-    claims, operators = region.uids(CLAIM), installation.process_ids()
+    claims, operators, processes = region.uids(CLAIM), installation.pods(), set(installation.process_ids())
     region.patch(image=NEWER_NODE_IMAGE)
     wait("the first node is upgraded", lambda: NEWER_NODE_IMAGE in images(region))
 
@@ -78,13 +106,16 @@ def api_server_away(namespace: Namespace) -> None:
     os.kill(int((api.STATE / "pids" / "kube-apiserver").read_text()), signal.SIGKILL)
     try:
         time.sleep(API_OUTAGE_SECONDS)
+        seconds = min(map(outage_metric, operators))
+        check(seconds >= MIN_REPORTED_OUTAGE_SECONDS, f"the metric reports an outage of only {seconds} s")
     finally:
         component = Path(__file__).parents[1] / "component.sh"
         subprocess.run(["setsid", "--fork", component, "kube-apiserver"], stdin=subprocess.DEVNULL, check=True)
         wait("the API server is back", is_api_ready)
 
     region.wait_ready(done=lambda: images(region) == [NEWER_NODE_IMAGE] * 3)
-    check(operators == installation.process_ids(), "the operator restarted")
+    check(processes == set(installation.process_ids()), "the operator restarted")
+    check_outage_reports(namespace, operators)
     check(claims == region.uids(CLAIM), "a volume was replaced")
     region.check_members()
     load.finish()

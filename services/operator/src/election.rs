@@ -1,5 +1,7 @@
 //! Runs the controllers only while this process holds the Lease. The rules are in `lease.rs`.
 
+use std::cell::Cell;
+use std::error::Error;
 use std::time::{Duration, Instant};
 
 use k8s_openapi::api::coordination::v1::Lease;
@@ -16,6 +18,14 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// Short enough for a second attempt before the renewal deadline.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// A period in which every request for the Lease failed.
+pub struct Outage {
+    started_at: Instant,
+    pub duration: Duration,
+    /// The first error. Later ones may come from an API server that is starting again.
+    pub cause: String,
+}
+
 pub struct Election {
     api: Api<Lease>,
     name: String,
@@ -28,9 +38,10 @@ impl Election {
     }
 
     /// Calls `lead` whenever this process becomes leader, and drops its future when the lease can no longer be relied on. Returns
-    /// only if that future does.
-    pub async fn run<F: Future<Output = ()>>(&mut self, health: &Health, lead: impl Fn() -> F) {
+    /// only if that future does. `lead` is given the outage that ended when the lease was acquired, if there was one.
+    pub async fn run<F: Future<Output = ()>>(&mut self, health: &Health, lead: impl Fn(Option<Outage>) -> F) {
         let (sender, mut deadline) = watch::channel(None);
+        let ended_outage = Cell::new(None);
         let terms = async {
             loop {
                 // The sender outlives this loop.
@@ -40,14 +51,14 @@ impl Election {
                 tokio::select! {
                     biased;
                     () = expiry(&mut deadline) => {}
-                    () = lead() => return,
+                    () = lead(ended_outage.take()) => return,
                 }
                 health.metrics().set_leader(false);
                 tracing::warn!("lost the lease; the controllers are stopped until it is acquired again");
             }
         };
         tokio::select! {
-            () = self.campaign(health, &sender) => {}
+            () = self.campaign(health, &sender, &ended_outage) => {}
             () = terms => {}
         }
     }
@@ -79,10 +90,18 @@ impl Election {
         self.api.replace(&self.name, &PostParams::default(), &lease).await.map(drop)
     }
 
-    /// Keeps `deadline` at the time until which this process may lead.
-    async fn campaign(&mut self, health: &Health, deadline: &watch::Sender<Option<Instant>>) {
+    /// Keeps `deadline` at the time until which this process may lead. `ended_outage` is set for one round only, so that a
+    /// standby does not report an old outage when it takes over.
+    async fn campaign(
+        &mut self,
+        health: &Health,
+        deadline: &watch::Sender<Option<Instant>>,
+        ended_outage: &Cell<Option<Outage>>,
+    ) {
         let mut last_error = None;
+        let mut outage: Option<Outage> = None;
         loop {
+            let started_at = Instant::now();
             let error = match timeout(REQUEST_TIMEOUT, self.try_acquire()).await {
                 Ok(Ok(until)) => {
                     deadline.send_replace(until);
@@ -91,17 +110,34 @@ impl Election {
                 // Another process wrote first. The next read shows whether it is the holder.
                 Ok(Err(kube::Error::Api(status))) if status.code == 409 => None,
                 Ok(Err(kube::Error::Api(status))) => Some(status.message),
-                Ok(Err(error)) => Some(error.to_string()),
+                Ok(Err(error)) => Some(root_cause(&error)),
                 Err(_) => Some(format!("the API server did not respond within {REQUEST_TIMEOUT:?}")),
             };
-            match &error {
-                Some(message) if error != last_error => {
-                    tracing::warn!(lease = self.name, "cannot read or write the lease, retrying: {message}");
+            if let Some(cause) = &error {
+                if error != last_error {
+                    tracing::warn!(
+                        lease = self.name,
+                        "cannot read or write the lease on the Kubernetes API server, retrying: {cause}"
+                    );
                 }
-                None if last_error.is_some() => {
-                    tracing::info!(lease = self.name, "the lease is reachable again")
+                let outage = outage.get_or_insert_with(|| Outage {
+                    started_at,
+                    duration: Duration::ZERO,
+                    cause: cause.clone(),
+                });
+                outage.duration = outage.started_at.elapsed();
+                health.metrics().set_api_server_outage(outage.duration);
+            } else {
+                if let Some(outage) = &outage {
+                    let seconds = outage.duration.as_secs();
+                    tracing::info!(
+                        lease = self.name,
+                        seconds,
+                        "the Kubernetes API server is available again"
+                    );
                 }
-                _ => {}
+                ended_outage.set(outage.take());
+                health.metrics().set_api_server_outage(Duration::ZERO);
             }
             health.record_election_round(error.is_none());
             last_error = error;
@@ -126,6 +162,14 @@ impl Election {
         };
         Ok(Some(leader_until(now)))
     }
+}
+
+/// Returns the innermost error, such as "Connection refused". The outer ones only name the client's layers.
+fn root_cause(mut error: &dyn Error) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string()
 }
 
 fn is_valid(until: Option<Instant>) -> bool {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::{Args, Parser, ValueEnum};
 use kube::Api;
 use meridian_operator::context::Context;
-use meridian_operator::election::Election;
+use meridian_operator::election::{Election, Outage};
 use meridian_operator::health::{self, Health};
 use meridian_operator::metrics::Metrics;
 use meridian_operator::{application, crds, region};
@@ -122,11 +122,11 @@ async fn run(args: RunArgs) -> Result<(), String> {
     let context = Context::new(client, metrics, &identity);
     let resync_interval = Duration::from_secs(args.resync_seconds);
 
-    let lead = || {
+    let lead = |outage: Option<Outage>| {
         let context = context.clone();
         Box::pin(async move {
             tokio::select! {
-                () = region::run(context.clone()) => {}
+                () = region::run(context.clone(), outage) => {}
                 () = application::run(context, resync_interval) => {}
             }
         })

@@ -13,6 +13,7 @@ type Labels<const N: usize> = [(&'static str, String); N];
 pub struct Metrics {
     registry: Registry,
     leader: Gauge,
+    api_server_outage: Gauge,
     reconciliations: Family<Labels<2>, Counter>,
     reconcile_seconds: Family<Labels<1>, Histogram>,
     resources: Family<Labels<2>, Gauge>,
@@ -37,6 +38,7 @@ impl Default for Metrics {
         let mut metrics = Self {
             registry: Registry::with_prefix("meridian_operator"),
             leader: Gauge::default(),
+            api_server_outage: Gauge::default(),
             reconciliations: Family::default(),
             reconcile_seconds: Family::new_with_constructor(latency_histogram as fn() -> Histogram),
             resources: Family::default(),
@@ -47,6 +49,11 @@ impl Default for Metrics {
         };
         let registry = &mut metrics.registry;
         registry.register("leader", "1 if this process holds the lease", metrics.leader.clone());
+        registry.register(
+            "api_server_outage_seconds",
+            "Time for which the API server has been unavailable to this process, or 0",
+            metrics.api_server_outage.clone(),
+        );
         registry.register("reconciliations", "Reconciliations by result", metrics.reconciliations.clone());
         registry.register(
             "reconcile_seconds",
@@ -122,6 +129,10 @@ impl Metrics {
             self.region_nodes.clear();
             self.certificate_expiry.clear();
         }
+    }
+
+    pub fn set_api_server_outage(&self, duration: Duration) {
+        self.api_server_outage.set(i64::try_from(duration.as_secs()).unwrap_or(i64::MAX));
     }
 
     /// Returns all metrics in the OpenMetrics text format.

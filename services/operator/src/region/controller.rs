@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
+use kube::api::ListParams;
 use kube::runtime::controller::{Action as Requeue, Controller};
 use kube::runtime::reflector::ObjectRef;
 use kube::runtime::watcher;
@@ -19,6 +20,7 @@ use super::step_error::StepError;
 use super::support::SupportCache;
 use super::{objects, reconcile};
 use crate::context::Context;
+use crate::election::Outage;
 use crate::finalizer;
 
 const KIND: &str = "MeridianRegion";
@@ -38,8 +40,11 @@ struct Shared {
     waiting_since: Mutex<BTreeMap<String, Instant>>,
 }
 
-/// Reconciles all `MeridianRegion` resources. Never returns.
-pub async fn run(context: Context) {
+/// Reconciles all `MeridianRegion` resources, after it has reported `outage` on each. Never returns.
+pub async fn run(context: Context, outage: Option<Outage>) {
+    if let Some(outage) = outage {
+        Box::pin(report_outage(&context, &outage)).await;
+    }
     let client = context.client.clone();
     let shared =
         Arc::new(Shared { context, support_cache: SupportCache::default(), waiting_since: Mutex::default() });
@@ -54,6 +59,26 @@ pub async fn run(context: Context) {
         }
     }))
     .await;
+}
+
+async fn report_outage(context: &Context, outage: &Outage) {
+    let note = format!(
+        "the Kubernetes API server was unavailable to the operator for {} s, so the region was not managed in that \
+         time. Cause: {}",
+        outage.duration.as_secs(),
+        outage.cause
+    );
+    let (api, params) = (Api::<MeridianRegion>::all(context.client.clone()), ListParams::default());
+    // An API server that has just started serves Leases before it serves custom resources.
+    let regions = loop {
+        match tokio::time::timeout(RECONCILE_TIMEOUT, Box::pin(api.list(&params))).await {
+            Ok(Ok(regions)) => break regions.items,
+            _ => tokio::time::sleep(BLOCKED_INTERVAL).await,
+        }
+    };
+    for region in &regions {
+        context.warning(region, "ApiServerUnavailable", &note).await;
+    }
 }
 
 fn region_of<K: Resource>(object: K) -> Option<ObjectRef<MeridianRegion>> {

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from .. import api, installation
 from ..api import Object
-from ..harness import Namespace, check, collection, condition, run, scenario, wait
+from ..harness import Failure, Namespace, check, collection, condition, run, scenario, wait
 from ..load import Load
 from ..region import KIND, Region
 
@@ -74,6 +74,15 @@ def expired_copy(certificate: str, key: str, authority: Object) -> str:
         return run("openssl", "x509", "-req", f"-CA={ca}", "-days=0", "-copy_extensions=copy", stdin=request)
 
 
+def accepts_clients(region: Region, node: int) -> bool:
+    endpoint = f"https://{region.name}-{node}.{region.name}-nodes.{region.namespace.name}.svc:7401"
+    try:
+        region.meridian("node", "list", "--endpoint", endpoint)
+    except Failure:
+        return False
+    return True
+
+
 @scenario
 def expired_certificates(namespace: Namespace) -> None:
     region = Region(namespace)
@@ -94,9 +103,11 @@ def expired_certificates(namespace: Namespace) -> None:
     wait("every node has an expired certificate", lambda: all("expired" in api.text(path) for path in logs))
 
     installation.install()
+    # Clients do not retry after a certificate error, and the Ready condition may date from before the expiry.
+    wait("every node has a new certificate", lambda: all(accepts_clients(region, node) for node in region.node_ids()))
+    region.wait_ready()
     load.start()
     load.finish()
-    region.wait_ready()
     check(running == containers(region), "the recovery restarted a node")
 
 

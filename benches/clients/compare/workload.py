@@ -1,0 +1,42 @@
+"""Defines the languages, their workloads and their targets."""
+
+from dataclasses import dataclass
+
+CLIENTS = ("meridian", "kafka")
+OPERATIONS = ("publish", "consume")
+PARTITIONS = 4
+VALUE_BYTES = 1024
+
+
+class BenchmarkError(Exception):
+    """A failure that is reported without a traceback."""
+
+
+@dataclass(frozen=True)
+class Workload:
+    warmup: int
+    events: int
+
+    def expected_totals(self) -> dict[str, int]:
+        """The totals that a program reports if it sees each event exactly once."""
+        count = self.warmup + self.events
+        return {"events": count, "bytes": count * VALUE_BYTES, "checksum": count * (count - 1) // 2}
+
+
+@dataclass(frozen=True)
+class Language:
+    name: str
+    kafka_client: str
+    workload: Workload
+    """All trials store `2 * TRIALS * (warmup + events)` events on one node, which must stay under 5 GB."""
+    min_rate_ratio: float
+
+
+TRIALS = 3
+MAX_MEMORY_RATIO = 1.0
+SMOKE_WORKLOAD = Workload(warmup=100, events=2_000)
+LANGUAGES = (
+    Language("python", "confluent-kafka", Workload(warmup=30_000, events=350_000), min_rate_ratio=0.5),
+    Language("typescript", "kafkajs", Workload(warmup=40_000, events=200_000), min_rate_ratio=1.0),
+    Language("java", "kafka-clients", Workload(warmup=200_000, events=450_000), min_rate_ratio=1.0),
+)

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs the Go client's tests. With MERIDIAN_BIN they include tests against a live cluster, on free ports or from MERIDIAN_PORTS up.
 # `test.sh lint` only runs gofmt, go vet and staticcheck, and checks that the generated files are up to date.
+# `test.sh agent` builds the conformance agent, and prints its command line.
 set -euo pipefail
 cd "$(dirname "$0")"
 : "${MERIDIAN_BUILD:?run this by make}"
@@ -11,6 +12,12 @@ skip() {
 }
 command -v go >/dev/null || skip 'this machine has no Go'
 go mod download || skip 'cannot download its modules'
+
+if [[ "${1:-}" == agent ]]; then
+    go build -o "$MERIDIAN_BUILD/tools/go-conformance-agent" ./internal/agent
+    printf '["%s"]\n' "$MERIDIAN_BUILD/tools/go-conformance-agent"
+    exit
+fi
 
 if [[ "${1:-}" != lint ]]; then
     exec go test -vet=off -count=1 -timeout 5m ./...

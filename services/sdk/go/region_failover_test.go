@@ -1,13 +1,16 @@
 package meridian
 
 import (
+	"bytes"
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
+	"strings"
 	"testing"
 	"time"
 
@@ -25,9 +28,33 @@ type failoverScenario struct {
 	Expect struct{ US, EU, Unknown []int }
 }
 
+// eachScenario runs each scenario file as a subtest.
+func eachScenario(t *testing.T, run func(t *testing.T, spec *failoverScenario)) {
+	paths, err := filepath.Glob("../scenarios/publishing/*.json")
+	if err != nil || len(paths) == 0 {
+		t.Fatalf("no scenarios: %v", err)
+	}
+	for _, path := range paths {
+		t.Run(strings.TrimSuffix(filepath.Base(path), ".json"), func(t *testing.T) {
+			text, err := os.ReadFile(path)
+			if err != nil {
+				t.Fatal(err)
+			}
+			spec := new(failoverScenario)
+			reader := json.NewDecoder(bytes.NewReader(text))
+			// Fail on unknown fields, which this runner would otherwise skip silently.
+			reader.DisallowUnknownFields()
+			if err := reader.Decode(spec); err != nil {
+				t.Fatal(err)
+			}
+			run(t, spec)
+		})
+	}
+}
+
 // Failover works whether the regions are configured by endpoints or by a cluster.json.
 func TestPublisherFailsOverToAnotherRegion(t *testing.T) {
-	eachScenario(t, "publishing/", func(t *testing.T, spec *failoverScenario) {
+	eachScenario(t, func(t *testing.T, spec *failoverScenario) {
 		t.Run("by endpoints", func(t *testing.T) {
 			spec.run(t, func(usEndpoint, euEndpoint string) Settings {
 				return Settings{Endpoints: []string{usEndpoint, euEndpoint}}

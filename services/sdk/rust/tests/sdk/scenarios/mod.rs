@@ -1,16 +1,13 @@
-//! Runs the scenarios shared by all clients (services/sdk/scenarios) against the fake bus, and against a real cluster
-//! if `MERIDIAN_BIN` is set.
+//! Runs the scenarios shared by all clients (services/sdk/scenarios) against the fake bus. The conformance driver
+//! runs them against a real cluster.
 
-mod cluster;
 mod history;
 mod scenario;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster::TestCluster;
 use history::{Action, DeliveredEvent, History};
 use meridian_sdk::fake::FakeBus;
 use meridian_sdk::types::Partition;
@@ -34,20 +31,6 @@ async fn fake_bus_passes_scenarios() {
     for (name, scenario) in scenario::load_all() {
         let client = FakeBus::new().client();
         run(&client, &name, scenario).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn real_cluster_passes_scenarios() {
-    let Ok(binary) = std::env::var("MERIDIAN_BIN") else {
-        // Write directly to stderr to bypass output capture, so that skipped tests can be counted.
-        let _ =
-            writeln!(std::io::stderr(), "SKIPPED: the scenarios against a real bus: MERIDIAN_BIN is not set");
-        return;
-    };
-    let cluster = TestCluster::start(&binary);
-    for (name, scenario) in scenario::load_all() {
-        run(&cluster.client(), &name, scenario).await;
     }
 }
 

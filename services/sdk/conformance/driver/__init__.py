@@ -1,0 +1,1 @@
+"""Runs the conformance tests of all clients. See ../README.md."""

@@ -1,0 +1,125 @@
+"""Selects clients and scenarios, starts the clusters and agents that they share, and prints the results."""
+
+import argparse
+import asyncio
+import contextlib
+import json
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Coroutine
+from pathlib import Path
+from typing import Any
+
+from .agents import CLIENTS, SDK, Agent, Client, build_agent
+from .basics import run_basics
+from .cluster import Cluster, start_cluster
+from .delivery import DeliveryScenario
+from .events import Failure, Json
+from .failover import run_failover
+from .faults import run_fault
+from .interop import run_interop
+
+
+def load(folder: str) -> dict[str, Json]:
+    return {file.stem: json.loads(file.read_text()) for file in sorted((SDK / "scenarios" / folder).glob("*.json"))}
+
+
+DELIVERY, FAILOVER, FAULTS = load("."), load("publishing"), load("faults")
+SHORT = [*DELIVERY, *FAILOVER, "basics", "interop"]
+CLUSTER_FLAGS = {"basic": ["--nodes=1"], "replicated": ["--nodes=3", "--processes", "--secure"]}
+
+
+class Run:
+    def __init__(self, scenarios: list[str], folder: Path) -> None:
+        self.scenarios, self.folder = scenarios, folder
+        self.passed = self.failed = 0
+
+    def record(self, scenario: str, started: float, failures: dict[str, Exception | None]) -> None:
+        for client, failure in failures.items():
+            result = f"FAILED: {failure}" if failure else "ok"
+            print(f"{time.monotonic() - started:5.1f} s  {client:<10}  {scenario:<22}  {result}", flush=True)
+            self.failed += failure is not None
+            self.passed += failure is None
+
+    async def attempt(self, scenario: str, client: Client, test: Coroutine[Any, Any, None]) -> None:
+        started = time.monotonic()
+        try:
+            await test
+        except Failure as failure:
+            self.record(scenario, started, {client.name: failure})
+        else:
+            self.record(scenario, started, {client.name: None})
+
+    async def run_short(self, client: Client, agent: Agent, cluster: Cluster) -> None:
+        # Failover scenarios mostly wait for a timeout, so they run beside the others.
+        async with asyncio.TaskGroup() as waiting:
+            for name in FAILOVER:
+                if name in self.scenarios:
+                    test = run_failover(FAILOVER[name], f"{name}-{client.name}", cluster, agent)
+                    waiting.create_task(self.attempt(name, client, test))
+            for name in DELIVERY:
+                if name in self.scenarios:
+                    scenario = DeliveryScenario(DELIVERY[name], f"{name}-{client.name}", cluster)
+                    await self.attempt(name, client, scenario.run(client, agent))
+            if "basics" in self.scenarios:
+                await self.attempt("basics", client, run_basics(f"basics-{client.name}", cluster, agent))
+
+    async def run_on(self, kind: str, clients: list[Client]) -> None:
+        """Runs the scenarios that use this kind of cluster."""
+        faults = [name for name, spec in FAULTS.items() if name in self.scenarios and spec["cluster"] == kind]
+        has_short = kind == "basic" and not set(SHORT).isdisjoint(self.scenarios)
+        if not faults and not has_short:
+            return
+        async with contextlib.AsyncExitStack() as cleanup:
+            enter = cleanup.enter_async_context
+            cluster = await enter(start_cluster(self.folder / kind, *CLUSTER_FLAGS[kind]))
+            agents = {client.name: await enter(client.start_agent(kind)) for client in clients}
+            if has_short:
+                await asyncio.gather(*(self.run_short(client, agents[client.name], cluster) for client in clients))
+            if has_short and "interop" in self.scenarios:
+                self.record("interop", time.monotonic(), await run_interop(cluster, agents))
+            if faults:
+                pairs = {c.name: (agents[c.name], await enter(c.start_agent(f"{kind}-peer"))) for c in clients}
+                for name in faults:
+                    self.record(name, time.monotonic(), await run_fault(name, FAULTS[name], cluster, pairs))
+
+    async def run(self, names: list[str]) -> None:
+        task = asyncio.current_task()
+        assert task
+        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+            asyncio.get_running_loop().add_signal_handler(number, task.cancel)
+        clients = [Client(name, command, self.folder) for name in names if (command := await build_agent(name))]
+        for kind in CLUSTER_FLAGS:
+            await self.run_on(kind, clients)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser("test.sh", description="Runs the conformance tests of the clients.")
+    parser.add_argument("--full", action="store_true", help="also run the fault matrix")
+    parser.add_argument(
+        "--only", action="append", choices=[*SHORT, *FAULTS], metavar="SCENARIO", help="run only: %(choices)s"
+    )
+    parser.add_argument("clients", nargs="*", metavar="CLIENT", help=f"default: {' '.join(CLIENTS)}")
+    arguments = parser.parse_args()
+    if unknown := set(arguments.clients) - set(CLIENTS):
+        parser.error(f"unknown client {unknown.pop()}: choose from {', '.join(CLIENTS)}")
+    scenarios = arguments.only or [*SHORT, *(FAULTS if arguments.full else [])]
+    run = Run(scenarios, Path(tempfile.mkdtemp(prefix="meridian-conformance-")))
+    try:
+        asyncio.run(run.run(list(dict.fromkeys(arguments.clients or CLIENTS))))
+    except (Failure, asyncio.CancelledError) as failure:
+        print(f"FAILED: {str(failure) or 'interrupted'}")
+        run.failed += 1
+    print(f"{run.passed} passed, {run.failed} failed")
+    if run.failed:
+        print(f"The logs of the agents and nodes are in {run.folder}")
+        return 1
+    shutil.rmtree(run.folder)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,72 @@
+// Loads the API key and the TLS files, and reloads them so that they can be rotated without a restart.
+
+import { basename } from 'node:path';
+import { createSecureContext, type SecureContext } from 'node:tls';
+import { type Logger, messageOf, settingsError } from '../errors.js';
+import { now } from '../time.js';
+import { readSecret, readText } from './files.js';
+import type { CredentialSettings } from './settings.js';
+
+const KEY_PATTERN = /^mk_[\da-f]{16}_[\da-f]{64}$/;
+const KEY_RELOAD_INTERVAL_MS = 1000;
+
+function loadKey({ apiKey, apiKeyFile }: CredentialSettings): string | undefined {
+  if (apiKey && apiKeyFile) throw settingsError('an API key and an API key file are both set; set only one of them');
+  if (apiKeyFile && KEY_PATTERN.test(basename(apiKeyFile))) {
+    throw settingsError('expected a file path but got an API key; pass it as apiKey or MERIDIAN_API_KEY instead');
+  }
+  const key = (apiKeyFile ? readSecret(apiKeyFile) : apiKey)?.trim();
+  if (key === undefined || KEY_PATTERN.test(key)) return key;
+  const source = apiKeyFile ? ` in ${apiKeyFile}` : '';
+  throw settingsError(`invalid API key${source}: expected mk_<16 hex digits>_<64 hex digits>`);
+}
+
+function loadTls({ caFile, certFile, keyFile }: CredentialSettings): SecureContext {
+  if (keyFile && !certFile) throw settingsError('a TLS key is set without a certificate; set both, or neither');
+  const ca = caFile && readText(caFile);
+  if (caFile && !ca?.includes('-----BEGIN')) throw settingsError(`${caFile} contains no PEM certificate`);
+  const identity = certFile && { cert: readText(certFile), key: readSecret(keyFile ?? certFile, true) };
+  try {
+    return createSecureContext({ ca, ...identity });
+  } catch (error) {
+    throw settingsError(`invalid certificate or key ${certFile ?? ''}: ${messageOf(error)}`);
+  }
+}
+
+/** The current credentials. If a reload fails, the previous ones stay in use: the file may be partly written. */
+export class Credentials {
+  #key: string | undefined;
+  #keyLoadedAt = now();
+  #tls: SecureContext | undefined;
+  #lastWarning = '';
+
+  constructor(
+    private readonly settings: CredentialSettings,
+    private readonly logger: Logger,
+  ) {
+    this.#key = loadKey(settings);
+    if (settings.caFile ?? settings.certFile ?? settings.keyFile) this.#tls = loadTls(settings);
+  }
+
+  apiKey(forceReload = false): string | undefined {
+    if (this.settings.apiKeyFile && (forceReload || now() - this.#keyLoadedAt >= KEY_RELOAD_INTERVAL_MS)) {
+      this.#keyLoadedAt = now();
+      this.#key = this.#reload(loadKey) ?? this.#key;
+    }
+    return this.#key;
+  }
+
+  tls(): SecureContext | undefined {
+    return (this.#tls = this.#reload(loadTls) ?? this.#tls);
+  }
+
+  #reload<T>(load: (settings: CredentialSettings) => T): T | undefined {
+    try {
+      return load(this.settings);
+    } catch (error) {
+      const warning = `cannot reload the credentials, and still using the previous ones: ${messageOf(error)}`;
+      if (warning !== this.#lastWarning) this.logger.warn((this.#lastWarning = warning));
+      return undefined;
+    }
+  }
+}

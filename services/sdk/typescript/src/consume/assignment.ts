@@ -1,0 +1,136 @@
+// Tracks a group member's partitions and offsets. It has no clock and does no I/O.
+//
+// Invariants: no event is delivered after the session has expired, counted from when the last answered heartbeat was
+// sent. Only offsets that the application has processed are committed.
+
+import type { ConsumedEvent } from '../event.js';
+import { laneKey, partitionOf, Position } from '../format/position.js';
+import type { HeartbeatResponse } from '../gen/meridian/v1/groups_pb.js';
+
+/** One assignment of a partition to this member. A reassignment creates a new object. */
+export class Held {
+  isRevoked = false;
+  repeatedBeforeHlc = 0n;
+  repeatedRegion = 0;
+  /** For each lane, the offset after the last delivered, processed and committed event. */
+  readonly lanes = new Map<number, { delivered: bigint; processed: bigint; committed: bigint }>();
+
+  constructor(
+    readonly partition: number,
+    readonly epoch: bigint,
+  ) {}
+
+  lane(key: number, start = 0n) {
+    let lane = this.lanes.get(key);
+    if (!lane) this.lanes.set(key, (lane = { delivered: start, processed: start, committed: start }));
+    return lane;
+  }
+}
+
+export const holdsOf = (partitions: Iterable<Held>) =>
+  [...partitions].map(({ partition, epoch }) => ({ partition, epoch }));
+
+export class Assignment {
+  held = new Map<number, Held>();
+  streamId = 0n;
+  streamPartitions = 0;
+  /** An expired member sends it too, and is fenced if another process now has its instance ID. */
+  generation = 0n;
+  /** Increases with each change. The assignment in a response to an older heartbeat is stale. */
+  version = 0;
+  /** Send time of the last answered heartbeat, or undefined if the member has to join. */
+  renewedAt: number | undefined;
+  /** The end of the delivered events of former partitions, to flag repeats if they come back. */
+  #deliveredBefore = new Position(0n);
+
+  constructor(
+    readonly sessionMs: number,
+    private readonly onChange: () => void,
+  ) {}
+
+  /** Drops all partitions if the session has expired. */
+  checkSession(now: number): void {
+    if (this.renewedAt !== undefined && now - this.renewedAt >= this.sessionMs) this.endSession();
+  }
+
+  endSession(): void {
+    this.renewedAt = undefined;
+    this.release([...this.held.values()]);
+  }
+
+  owns(held: Held): boolean {
+    return this.held.get(held.partition) === held;
+  }
+
+  /** Gives up partitions, so that the next heartbeat omits them. */
+  release(partitions: Held[]): void {
+    for (const held of partitions.filter((held) => this.owns(held))) {
+      for (const [key, { delivered }] of held.lanes) this.#deliveredBefore.advance(key, delivered);
+      this.held.delete(held.partition);
+    }
+    this.version++;
+    this.onChange();
+  }
+
+  onResponse(sent: { at: number; version: number }, response: HeartbeatResponse, now: number): void {
+    this.checkSession(now);
+    if (sent.version !== this.version) {
+      if (this.renewedAt !== undefined) this.renewedAt = sent.at;
+      return;
+    }
+    if (now - sent.at >= this.sessionMs) return;
+    [this.renewedAt, this.generation] = [sent.at, response.generation];
+    const isSameStream = response.streamId === this.streamId;
+    const isRetained = ({ partition, epoch }: Held) =>
+      isSameStream && response.partitions.some((row) => row.partition === partition && row.epoch === epoch);
+    const lost = [...this.held.values()].filter((held) => !isRetained(held));
+    let hasChanged = this.streamPartitions !== response.streamPartitions;
+    if (lost.length > 0) this.release(lost);
+    if (!isSameStream) this.#deliveredBefore = new Position(0n);
+    [this.streamId, this.streamPartitions] = [response.streamId, response.streamPartitions];
+
+    const added = new Map<number, Held>();
+    for (const row of response.partitions) {
+      let held = this.held.get(row.partition);
+      // Nothing was read from a partition that is revoked before it is held, so the next heartbeat can omit it.
+      if (!held && row.giveUp) continue;
+      if (!held) added.set(row.partition, (held = new Held(row.partition, row.epoch)));
+      hasChanged ||= held.isRevoked !== row.giveUp;
+      [held.isRevoked, held.repeatedBeforeHlc, held.repeatedRegion] = [
+        row.giveUp,
+        row.repeatedBeforeHlc,
+        row.repeatedRegion,
+      ];
+      this.held.set(row.partition, held);
+    }
+    if (added.size > 0 && response.cursor.length > 0) {
+      for (const [key, next] of Position.decode(response.cursor).offsets) added.get(partitionOf(key))?.lane(key, next);
+    }
+    if (hasChanged || added.size > 0) this.release([]);
+  }
+
+  mayBeRepeated(held: Held, { lane, offset, hlc }: ConsumedEvent<unknown>): boolean {
+    return (
+      hlc < held.repeatedBeforeHlc ||
+      lane.region === held.repeatedRegion ||
+      offset < this.#deliveredBefore.get(laneKey(lane))
+    );
+  }
+
+  /** Returns the position after the delivered events of some partitions. */
+  delivered(partitions: Held[]): Position {
+    const lanes = partitions.flatMap((held) => [...held.lanes]);
+    return new Position(this.streamId, new Map(lanes.map(([key, lane]) => [key, lane.delivered])));
+  }
+
+  /** Returns the partitions that have processed but uncommitted events, and the offsets to commit. */
+  uncommitted(partitions: Held[]): { due: Held[]; position: Position } {
+    const position = new Position(this.streamId);
+    const due = partitions.filter((held) => {
+      const lanes = [...held.lanes].filter(([, lane]) => lane.processed > lane.committed);
+      if (this.owns(held)) for (const [key, lane] of lanes) position.advance(key, lane.processed);
+      return lanes.length > 0;
+    });
+    return { due, position };
+  }
+}

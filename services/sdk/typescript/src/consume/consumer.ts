@@ -1,0 +1,105 @@
+// Implements the consumer that reads a whole stream and tracks its own cursor.
+
+import { closedError, MeridianError } from '../errors.js';
+import { type ConsumedEvent, eventOf, laneOf } from '../event.js';
+import { laneKey, Position } from '../format/position.js';
+import type { Cluster } from '../net/cluster.js';
+import { holdProcess, onAbort, yieldIfBusy } from '../time.js';
+import { Deserializer } from '../typed/registry.js';
+import { Reader, type ReadOptions, type Selection, startOf } from './subscription.js';
+
+/** Options of {@link Client.consumer}. */
+export interface ConsumerOptions<V = Buffer> extends ReadOptions<V> {
+  /** Omits older events. A cursor does not record this filter, so set it when you resume a read from a time. */
+  notBefore?: Date | undefined;
+  /** Delivers only the latest stored event of each key, and then new events. */
+  latestByKey?: boolean | undefined;
+  /** Ends the loop once all stored events have been delivered. */
+  untilCaughtUp?: boolean | undefined;
+}
+
+export const concurrentLoopError = () =>
+  new MeridianError(
+    'INVALID_ARGUMENT',
+    'another loop is reading from this consumer; create one consumer for each loop',
+  );
+
+/** Delivers the events of a stream to a `for await` loop, in order within each lane. A later loop resumes after it. */
+export class Consumer<V = Buffer> implements AsyncIterable<ConsumedEvent<V>> {
+  readonly #reader: Reader<V>;
+  readonly #selection: Selection;
+  #position: Position | undefined;
+  #isReading = false;
+
+  /** @internal */
+  constructor(
+    cluster: Cluster,
+    stream: string,
+    private readonly options: ConsumerOptions<V>,
+    private readonly clientClosed: AbortSignal,
+  ) {
+    this.#reader = new Reader(cluster, stream, options, Deserializer.of(cluster, stream, options));
+    const from = startOf(options.from);
+    const filter = options.notBefore ? startOf(options.notBefore) : from;
+    const notBeforeMs = filter.case === 'timeMs' ? filter.value : undefined;
+    this.#selection = { from, notBeforeMs, latestByKey: options.latestByKey };
+    if (from.case === 'cursor') this.#position = Position.decode(from.value);
+  }
+
+  /**
+   * The position after the last delivered event, which is valid in every region. Store it with the result of processing
+   * that event, and resume with `from: { cursor }`. It is undefined until the start position is known.
+   */
+  get cursor(): string | undefined {
+    return this.#position?.toString();
+  }
+
+  async *[Symbol.asyncIterator](): AsyncGenerator<ConsumedEvent<V>, void> {
+    if (this.clientClosed.aborted) throw closedError('client');
+    if (this.#isReading) throw concurrentLoopError();
+    this.#isReading = true;
+    const stop = new AbortController();
+    const cleanups = [this.options.signal, this.clientClosed].map((source) => onAbort(source, () => stop.abort()));
+    const { signal } = stop;
+    cleanups.push(holdProcess());
+    try {
+      for await (const { case: kind, value } of this.#reader.responses(() => this.#select(), signal)) {
+        if (kind === 'started') this.#position ??= Position.decode(value.cursor);
+        const position = this.#position;
+        if (!position) continue;
+        if (kind === 'gap') {
+          await this.#reader.reportGap(value);
+          position.advance(laneKey(laneOf(value.lane)), value.next);
+        } else if (kind === 'mark') {
+          for (const [key, next] of Position.decode(value.cursor).offsets) position.advance(key, next);
+          if (value.caughtUp && this.options.untilCaughtUp) return;
+        } else if (kind === 'events') {
+          const lane = laneOf(value.lane);
+          const key = laneKey(lane);
+          for (const stored of value.events) {
+            const pause = yieldIfBusy();
+            if (pause) await pause;
+            if (signal.aborted) return;
+            const raw = eventOf(lane, value.hlc, stored);
+            const event = this.#reader.deserializer
+              ? await this.#reader.decode(raw, signal)
+              : (raw as ConsumedEvent<V>);
+            position.advance(key, raw.offset + 1n);
+            if (event) yield event;
+          }
+        }
+      }
+    } catch (error) {
+      if (!signal.aborted || error !== signal.reason) throw error;
+    } finally {
+      for (const cleanup of cleanups) cleanup();
+      this.#isReading = false;
+    }
+  }
+
+  #select(): Selection {
+    if (!this.#position) return this.#selection;
+    const from = { case: 'cursor', value: this.#position.encode() } as const;
+    return { ...this.#selection, from, streamId: this.#position.streamId };
+  }
+}

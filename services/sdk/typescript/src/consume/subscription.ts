@@ -1,0 +1,153 @@
+// Reads a stream through a subscription, and resumes it on another node after a failure.
+
+import { hasReason, inRange, type Logger, MeridianError, settingsError } from '../errors.js';
+import { type ConsumedEvent, formatLane, type Lane, laneOf } from '../event.js';
+import { Position } from '../format/position.js';
+import type { StalledTransaction } from '../gen/meridian/v1/common_pb.js';
+import { EventService, type SubscribeResponse, SubscribeStart_Format } from '../gen/meridian/v1/events_pb.js';
+import { type CallOptions, type Cluster, PROGRESS_TIMEOUT_MS, Retrier } from '../net/cluster.js';
+import { MAX_MESSAGE_BYTES } from '../net/http2.js';
+import { DAY_MS } from '../time.js';
+import { DecodeError, type Deserializer, type SchemaOptions } from '../typed/registry.js';
+
+/** Number of retries for which a stream may be missing: it may be about to be recreated, or the node may be lagging. */
+const NOT_FOUND_RETRIES = 6;
+
+/** Where reading starts: at the earliest event, after the latest one, at a time, or after a cursor. */
+export type Start = 'start' | 'end' | Date | { cursor: string | undefined };
+
+/** A range of offsets that no reachable region has, for example because of retention. */
+export interface Gap {
+  readonly lane: Lane;
+  readonly first: bigint;
+  /** The offset after the last missing event. */
+  readonly next: bigint;
+  readonly reason: string;
+}
+
+/** The options that consumers and group members share. */
+export interface ReadOptions<V> extends SchemaOptions<V>, CallOptions {
+  /** The default is `start`. A group uses it only when it is created. */
+  from?: Start | undefined;
+  /** Ends the loop, without an error, once the current event has been processed. */
+  signal?: AbortSignal | undefined;
+  /** Called for missing events, which are skipped unless it throws. By default, the client logs a warning. */
+  onGap?: ((gap: Gap) => void | Promise<void>) | undefined;
+  /** Called for an event that does not match `schema`, which is skipped unless it throws. By default, the loop throws. */
+  onUndecodable?: ((error: DecodeError) => void | Promise<void>) | undefined;
+  /** Maximum size of the events that are fetched ahead. The default is 8 MiB. */
+  prefetchBytes?: number | undefined;
+  /** Time to retry while no node is reachable. The default is 2 minutes. */
+  retryTimeoutMs?: number | undefined;
+}
+
+/** Converts a start position to the `from` field of a request. */
+export function startOf(from: Start = 'start') {
+  if (from === 'end') return { case: 'latest', value: {} } as const;
+  if (from === 'start') return { case: 'earliest', value: {} } as const;
+  if (typeof from === 'object' && 'cursor' in from) {
+    if (!from.cursor) return { case: 'earliest', value: {} } as const;
+    return { case: 'cursor', value: Position.decode(from.cursor).encode() } as const;
+  }
+  const time = typeof from === 'object' ? Number(from) : NaN;
+  if (Number.isInteger(time)) return { case: 'timeMs', value: BigInt(Math.max(time, 0)) } as const;
+  throw settingsError(`invalid start position ${String(from)}: expected 'start', 'end', a Date or { cursor }`);
+}
+
+/** The fields of a subscription that the caller chooses. */
+export interface Selection {
+  from: ReturnType<typeof startOf>;
+  streamId?: bigint;
+  notBeforeMs?: bigint | undefined;
+  latestByKey?: boolean | undefined;
+  onlyPartitions?: number[];
+  assignedStreamPartitions?: number;
+}
+
+/** Logs each transaction that blocks a reader, once. */
+export class StallLog {
+  #known: string[] = [];
+
+  constructor(private readonly logger: Logger) {}
+
+  report(stalled: StalledTransaction[]): void {
+    const previous = this.#known;
+    this.#known = stalled.map(({ message }) => message);
+    for (const message of this.#known)
+      if (!previous.includes(message)) this.logger.warn(`reading is blocked: ${message}`);
+  }
+}
+
+export class Reader<V> {
+  readonly retryTimeoutMs: number;
+  readonly #creditBytes: bigint;
+  readonly #stalls: StallLog;
+
+  constructor(
+    private readonly cluster: Cluster,
+    private readonly stream: string,
+    private readonly options: ReadOptions<V>,
+    readonly deserializer: Deserializer<V> | undefined,
+  ) {
+    this.#creditBytes = BigInt(inRange('prefetchBytes', options.prefetchBytes ?? 8 << 20, 1, 1 << 30));
+    this.retryTimeoutMs = inRange('retryTimeoutMs', options.retryTimeoutMs ?? PROGRESS_TIMEOUT_MS, 1, 365 * DAY_MS);
+    this.#stalls = new StallLog(cluster.logger);
+  }
+
+  /** Yields responses until the signal aborts. `select` must resume after the responses that were yielded. */
+  async *responses(select: () => Selection, signal: AbortSignal): AsyncGenerator<SubscribeResponse['response']> {
+    const retrier = new Retrier(this.cluster, this.retryTimeoutMs);
+    for (let missing = 0; !signal.aborted;) {
+      const [node, selection] = [this.cluster.pick(), select()];
+      const call = this.cluster.open(node, EventService.method.subscribe, signal);
+      try {
+        const limits = { creditBytes: this.#creditBytes, maxMessageBytes: BigInt(MAX_MESSAGE_BYTES) };
+        const start = {
+          stream: this.cluster.ref(this.stream),
+          format: SubscribeStart_Format.EVENTS,
+          ...limits,
+          ...selection,
+        };
+        call.send({ request: { case: 'start', value: start } });
+        for (let used = 0n; ; missing = 0) {
+          const { response } = await call.receive();
+          // A node with damaged data still starts subscriptions, so only later responses count as progress.
+          if (response.case !== 'started') retrier.succeeded(node);
+          else if (selection.latestByKey && !response.value.latestByKey) {
+            throw new MeridianError('VERSION_UNSUPPORTED', 'the node is too old for latestByKey');
+          }
+          if (response.case === 'mark') this.#stalls.report(response.value.stalled);
+          yield response;
+          if (response.case === 'events') used += response.value.creditBytes;
+          if (used * 4n < this.#creditBytes) continue;
+          call.send({ request: { case: 'credit', value: { bytes: used } } });
+          used = 0n;
+        }
+      } catch (error) {
+        const isMissing = hasReason(error, 'STREAM_NOT_FOUND') && selection.streamId !== undefined;
+        const force = hasReason(error, 'DAMAGED') || (isMissing && missing++ < NOT_FOUND_RETRIES);
+        await retrier.failed(node, error, signal, force).catch((final: unknown) => {
+          if (!signal.aborted) throw final;
+        });
+      } finally {
+        call.cancel();
+      }
+    }
+  }
+
+  /** Decodes a typed event. It returns undefined if the application skips the event. */
+  async decode(event: ConsumedEvent, signal: AbortSignal): Promise<ConsumedEvent<V> | undefined> {
+    const decoded = await this.deserializer?.decode(event, signal);
+    if (!(decoded instanceof DecodeError)) return decoded;
+    if (!this.options.onUndecodable) throw decoded;
+    await this.options.onUndecodable(decoded);
+    return undefined;
+  }
+
+  async reportGap({ lane, first, next, reason }: Extract<SubscribeResponse['response'], { case: 'gap' }>['value']) {
+    const gap = { lane: laneOf(lane), first, next, reason };
+    if (this.options.onGap) return this.options.onGap(gap);
+    const range = `offsets ${first} to ${next - 1n} of lane ${formatLane(gap.lane)}`;
+    this.cluster.logger.warn(`${range} of stream ${this.stream} are missing: ${reason}`);
+  }
+}

@@ -1,0 +1,25 @@
+// Defines the byte-level interface between the client and a cluster, which HTTP/2 and the in-memory bus implement.
+
+import type { DescMethod } from '@bufbuild/protobuf';
+import type { MeridianError } from '../errors.js';
+
+/** Receives the events of one call. No method is called synchronously by `open`, or after `onEnd`. */
+export interface CallListener {
+  /** The connection is established. Nothing has left the process before this. */
+  onOpen(): void;
+  onMessage(message: Buffer): void;
+  onEnd(error?: MeridianError): void;
+}
+
+export interface RawCall {
+  /** Sends one message, which is the concatenation of the parts. */
+  send(...parts: Uint8Array[]): void;
+  cancel(): void;
+}
+
+export interface Transport {
+  /** False if batches do not cross a network, so that compressing them is pointless. */
+  readonly isRemote: boolean;
+  open(endpoint: string, method: DescMethod, listener: CallListener): RawCall;
+  close(): void;
+}

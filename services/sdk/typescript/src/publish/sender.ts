@@ -1,0 +1,196 @@
+// Sends the batches of an outbox, and fails over between nodes and regions.
+
+import { BinaryWriter, WireType } from '@bufbuild/protobuf/wire';
+import { asMeridianError, MeridianError, unreachable } from '../errors.js';
+import { RegionState } from '../gen/meridian/v1/cluster_pb.js';
+import { EventService, PublishBatchesRequestSchema } from '../gen/meridian/v1/events_pb.js';
+import { StreamRegion_State as State, StreamService } from '../gen/meridian/v1/streams_pb.js';
+import type { Call, RequestOf } from '../net/call.js';
+import type { Cluster, Node } from '../net/cluster.js';
+import { backoff, now, sleep, Timer } from '../time.js';
+import { excludesRegion, type Outbox } from './outbox.js';
+
+const { publishBatches, initProducer } = EventService.method;
+const BATCH_FIELD = PublishBatchesRequestSchema.field.batch.number;
+/** Number of consecutive rejections after which the sender tries another node of the region. */
+const MAX_REJECTIONS = 8;
+const IDLE_TIMEOUT_MS = 3000;
+
+export interface SenderOptions {
+  /** The fields that all requests share. */
+  request: Pick<RequestOf<typeof publishBatches>, 'stream' | 'durability' | 'deadlineMs'>;
+  /** Whether the stream has its own shards. Only such a stream can be restricted to regions. */
+  mayBeRestricted: boolean;
+  failoverAfterMs: number;
+  repeatElsewhere: boolean;
+}
+
+export class Sender {
+  #isRunning = false;
+  #isScheduled = false;
+  /** Aborts the current connection attempt, call or backoff. */
+  #interrupt = new AbortController();
+  /** Sends the ready batches, while a call is open. */
+  #pump: (() => void) | undefined;
+  #region: string | undefined;
+  /** Runs from the first failure after a response. */
+  #outage: Timer | undefined;
+  #tries = 0;
+
+  constructor(
+    private readonly cluster: Cluster,
+    private readonly outbox: Outbox,
+    private readonly options: SenderOptions,
+  ) {}
+
+  /** Sends new events in the next turn of the event loop, so that the events of this turn share batches. */
+  wake(): void {
+    if (this.#isScheduled) return;
+    this.#isScheduled = true;
+    setImmediate(() => {
+      this.#isScheduled = false;
+      if (this.#isRunning) this.#pump?.();
+      else void this.#run();
+    });
+  }
+
+  /** Fails all pending events, and ends the current call. */
+  failAll(error: MeridianError): void {
+    this.#pump = undefined;
+    this.#interrupt.abort(error);
+    this.outbox.failAll(error);
+  }
+
+  async #run(): Promise<void> {
+    this.#isRunning = true;
+    while (this.outbox.pendingEvents > 0) {
+      const { signal } = (this.#interrupt = new AbortController());
+      const node = this.cluster.pick(this.#region);
+      try {
+        const region = await this.cluster.regionOf(node, signal);
+        if (region !== (this.#region ??= region)) {
+          if (this.cluster.mayReach(this.#region)) continue;
+          throw unreachable(`no endpoint leads to region ${this.#region} any more`);
+        }
+        // A draining region still tells whether it has stored a batch.
+        await this.#checkPlacement(node, [State.ACTIVE, State.DRAINING], signal);
+        await this.#sendThrough(node, signal);
+      } catch (error) {
+        this.outbox.onDisconnected();
+        if (!signal.aborted) await this.#recover(node, asMeridianError(error), signal);
+      }
+    }
+    this.#endOutage();
+    this.#isRunning = false;
+  }
+
+  #endOutage(): void {
+    this.#outage?.stop();
+    [this.#outage, this.#tries] = [undefined, 0];
+  }
+
+  async #recover(node: Node, error: MeridianError, signal: AbortSignal): Promise<void> {
+    // An idle call that breaks is not an outage.
+    if (this.outbox.pendingEvents === 0) return;
+    this.outbox.lastError = error;
+    this.#outage ??= new Timer(this.options.failoverAfterMs);
+    if ((excludesRegion(error) || this.#outage.expired) && (await this.#failOver(error, signal))) return;
+    if (signal.aborted) return;
+    if (!error.retryable) return this.outbox.failAll(error);
+    this.cluster.recordFailure(node, error);
+    await sleep(Math.max(backoff(this.#tries++), error.retryAfterMs), signal);
+  }
+
+  /** Publishes through one node. It ends only by throwing, which it also does once the publisher is idle. */
+  async #sendThrough(node: Node, signal: AbortSignal): Promise<never> {
+    const { outbox } = this;
+    const call = this.cluster.open(node, publishBatches, signal);
+    let timer: Timer | undefined;
+    let exclusion: MeridianError | undefined;
+    let isFetchingSession = false;
+
+    const fetchSession = async () => {
+      isFetchingSession = true;
+      outbox.freshSession = await this.cluster.attempt(node, initProducer, { tenant: this.cluster.tenant }, signal);
+      isFetchingSession = false;
+      this.#pump?.();
+    };
+    const pump = () => {
+      timer?.stop();
+      if (call.isEnded) return;
+      // Leave an excluded region once resending can no longer tell whether any batch was stored.
+      const excluded = exclusion?.retryable && outbox.isInDoubt ? undefined : exclusion;
+      const rejected = outbox.rejections >= MAX_REJECTIONS ? outbox.lastError : undefined;
+      const cause = excluded ?? (rejected && new MeridianError(rejected.reason, rejected.message, { retryable: true }));
+      if (cause) return outbox.isInFlight ? undefined : call.cancel(cause);
+      const time = now();
+      this.#sendReady(call, time);
+      if (outbox.needsSession && !isFetchingSession) fetchSession().catch((error: unknown) => call.cancel(error));
+      const retryAt = outbox.nextRetryAt(time);
+      if (outbox.pendingEvents === 0)
+        timer = new Timer(IDLE_TIMEOUT_MS, () => outbox.pendingEvents === 0 && call.cancel());
+      else if (retryAt < Infinity) timer = new Timer(retryAt - time, () => this.#pump?.());
+    };
+    try {
+      // A batch counts as possibly stored once it is sent, so nothing is sent before the connection exists.
+      await call.opened();
+      for (this.#pump = pump; ;) {
+        pump();
+        const response = await call.receive();
+        signal.throwIfAborted();
+        this.#endOutage();
+        this.cluster.recordSuccess(node);
+        const error = outbox.onResponse(response, now());
+        if (error && excludesRegion(error)) exclusion = error;
+      }
+    } finally {
+      this.#pump = undefined;
+      timer?.stop();
+      call.cancel();
+    }
+  }
+
+  #sendReady(call: Call<typeof publishBatches>, time: number): void {
+    for (const { partition, partitions, batch } of this.outbox.takeReady(time)) {
+      const request = { requestId: BigInt(partition), streamId: this.outbox.streamId, partition, partitions };
+      const fieldHeader = new BinaryWriter().tag(BATCH_FIELD, WireType.LengthDelimited).uint32(batch.length).finish();
+      call.send({ ...this.options.request, ...request }, fieldHeader, batch);
+    }
+  }
+
+  /** Switches to the first other region that is reachable and accepts the stream's events. */
+  async #failOver(cause: MeridianError, signal: AbortSignal): Promise<boolean> {
+    for (const node of this.cluster.nodes.filter(({ region }) => region !== this.#region)) {
+      try {
+        const { region, regions } = await this.cluster.topology(node, signal);
+        const isDraining = regions.some(({ name, state }) => name === region && state === RegionState.DRAINING);
+        if (region === this.#region || isDraining) continue;
+        await this.#checkPlacement(node, [State.ACTIVE], signal);
+        this.cluster.logger.warn(
+          `publisher fails over from region ${this.#region ?? ''} to ${region}: ${cause.message}`,
+        );
+        this.#region = region;
+      } catch {
+        continue;
+      }
+      this.#endOutage();
+      this.outbox.switchRegion(cause, this.options.repeatElsewhere);
+      return true;
+    }
+    return false;
+  }
+
+  /** Keeps the events of a restricted stream from being sent to a region that must not receive them. */
+  async #checkPlacement(node: Node, states: State[], signal: AbortSignal): Promise<void> {
+    if (!this.options.mayBeRestricted) return;
+    const request = { stream: this.options.request.stream };
+    const regions = (await this.cluster.attempt(node, StreamService.method.getStream, request, signal)).stream?.regions;
+    const allowed = regions
+      ?.filter(({ state }) => state === State.ACTIVE)
+      .map(({ name }) => name)
+      .join(',');
+    if (!allowed || regions?.some(({ name, state }) => name === node.region && states.includes(state))) return;
+    const message = `the stream is not stored in region ${node.region ?? ''}; add an endpoint in one of ${allowed}`;
+    throw new MeridianError('PLACEMENT_REFUSED', message, { details: { allowed_regions: allowed } });
+  }
+}

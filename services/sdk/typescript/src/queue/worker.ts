@@ -1,0 +1,257 @@
+// Runs a queue worker: leases events, calls the handler, extends the leases and settles the outcomes.
+//
+// Invariants: at most `concurrency` handlers run at a time. Every leased event is settled, or its lease expires.
+
+import { randomUUID } from 'node:crypto';
+import { hostname } from 'node:os';
+import { MAX_POLL_WAIT_MS, MIN_POLL_TIME_MS } from '../consume/membership.js';
+import { StallLog } from '../consume/subscription.js';
+import {
+  asMeridianError,
+  errorOfMessage,
+  hasReason,
+  inRange,
+  MeridianError,
+  messageOf,
+  protocolError,
+  settingsError,
+} from '../errors.js';
+import { type ConsumedEvent, eventOf, laneOf } from '../event.js';
+import { type LeasedEvent, QueueService } from '../gen/meridian/v1/queues_pb.js';
+import type { RequestOf, ResponseOf } from '../net/call.js';
+import { type Cluster, type Node, PROGRESS_TIMEOUT_MS, RegionPin, Retrier } from '../net/cluster.js';
+import { DAY_MS, Notifier, now, sleep, Timer, yieldIfBusy } from '../time.js';
+import { withTrace } from '../tracing.js';
+import { DecodeError, Deserializer, type SchemaOptions } from '../typed/registry.js';
+import { type Job, type Outcome, outcomeOfError, RejectJob, UNTRIED } from './job.js';
+
+const { receive, settle } = QueueService.method;
+const MAX_EVENTS_PER_CALL = 1000;
+const MIN_LEASE_MS = 1000;
+/** Time for the last Receive call of a stopping worker. Events in a cancelled response stay leased until they expire. */
+const RECEIVE_GRACE_MS = 500;
+/** Time for which a stopping worker retries its last settlements. */
+const SETTLE_GRACE_MS = 10_000;
+
+/** Options of {@link Client.work}. */
+export interface WorkerOptions<V = Buffer> extends SchemaOptions<V> {
+  /** Stops the worker: it takes no more events, and waits for the running handlers. */
+  signal?: AbortSignal | undefined;
+  /** Maximum number of handlers that run at the same time. The default is 10. */
+  concurrency?: number | undefined;
+  /** Time limit for one event, up to which the worker extends its lease. The default is 5 minutes. */
+  maxHandlingMs?: number | undefined;
+  /** Time after which the events of a crashed worker are redelivered. The default is the queue's setting. */
+  leaseMs?: number | undefined;
+  /** Name that shows operators which worker holds a lease. The default is the hostname. */
+  name?: string | undefined;
+  /** Time to retry while no node is reachable. The default is 2 minutes. */
+  retryTimeoutMs?: number | undefined;
+  /** Called when a handler throws. By default, the client logs a warning. */
+  onError?: ((error: unknown, event: ConsumedEvent) => void) | undefined;
+}
+
+/** Processes one event. Returning acknowledges it, and throwing retries it. */
+export type Handler<V = Buffer> = (job: Job<V>) => unknown;
+
+export class Worker<V> {
+  readonly #concurrency: number;
+  readonly #maxHandlingMs: number;
+  readonly #retryTimeoutMs: number;
+  readonly #leaseMs: bigint;
+  readonly #deserializer: Deserializer<V> | undefined;
+  readonly #pin: RegionPin;
+  readonly #changed = new Notifier();
+  readonly #polling = new AbortController();
+  readonly #settling = new AbortController();
+  readonly #unsent: { lease: Uint8Array; outcome: Outcome; done: (error?: MeridianError) => void }[] = [];
+  #running = 0;
+  #isSettling = false;
+  #isStopping = false;
+  #failure: MeridianError | undefined;
+
+  constructor(
+    private readonly cluster: Cluster,
+    private readonly stream: string,
+    private readonly queue: string,
+    private readonly handler: Handler<V>,
+    private readonly options: WorkerOptions<V>,
+  ) {
+    if (typeof handler !== 'function') throw settingsError('invalid handler: expected a function');
+    this.#concurrency = inRange('concurrency', options.concurrency ?? 10, 1, 10_000);
+    this.#maxHandlingMs = inRange('maxHandlingMs', options.maxHandlingMs ?? 300_000, 1, 365 * DAY_MS);
+    this.#retryTimeoutMs = inRange('retryTimeoutMs', options.retryTimeoutMs ?? PROGRESS_TIMEOUT_MS, 1, 365 * DAY_MS);
+    this.#leaseMs = BigInt(
+      options.leaseMs === undefined ? 0 : inRange('leaseMs', options.leaseMs, MIN_LEASE_MS, DAY_MS / 2),
+    );
+    this.#deserializer = Deserializer.of(cluster, stream, options);
+    this.#pin = new RegionPin(cluster);
+  }
+
+  readonly stop = (): void => {
+    if (!this.#isStopping) new Timer(RECEIVE_GRACE_MS, () => this.#polling.abort());
+    this.#isStopping = true;
+    this.#changed.notify();
+  };
+
+  async run(): Promise<void> {
+    await this.#receiveLoop().catch((error: unknown) => this.#polling.signal.aborted || this.#fail(error));
+    while (this.#running > 0) await this.#changed.wait();
+    const timer = new Timer(SETTLE_GRACE_MS, () => this.#settling.abort(new Error('the worker has stopped')));
+    while (this.#isSettling) await this.#changed.wait();
+    timer.stop();
+    if (this.#failure) throw this.#failure;
+  }
+
+  #fail(error: unknown): void {
+    this.#failure ??= asMeridianError(error);
+    this.stop();
+  }
+
+  async #receiveLoop(): Promise<void> {
+    const { signal } = this.#polling;
+    const stalls = new StallLog(this.cluster.logger);
+    const identity = { worker: this.options.name ?? hostname(), workerId: randomUUID(), leaseMs: this.#leaseMs };
+    const request = (node: Node) => ({
+      ...identity,
+      maxEvents: Math.min(this.#concurrency - this.#running, MAX_EVENTS_PER_CALL),
+      waitMs: BigInt(MAX_POLL_WAIT_MS),
+      failedOver: node !== this.cluster.first,
+    });
+    while (!this.#isStopping) {
+      if (this.#running >= this.#concurrency) {
+        await this.#changed.wait();
+        continue;
+      }
+      const startedAt = now();
+      const { events, region, stalled } = await this.#call(receive, request, signal);
+      this.#pin.region = region || this.#pin.region;
+      stalls.report(stalled);
+      for (const event of events) void this.#process(event, now());
+      if (events.length === 0 && now() - startedAt < MIN_POLL_TIME_MS) await sleep(MIN_POLL_TIME_MS, signal);
+    }
+  }
+
+  async #process(leased: LeasedEvent, receivedAt: number): Promise<void> {
+    this.#running++;
+    const [lost, finished] = [new AbortController(), new AbortController()];
+    const lease = { deadline: receivedAt + this.#maxHandlingMs };
+    void this.#keepLease(leased, receivedAt, lease, lost, finished.signal);
+    let outcome = UNTRIED;
+    try {
+      if (!leased.event) throw protocolError('the lease has no event');
+      const raw = eventOf(laneOf(leased.lane), leased.hlc, leased.event);
+      const event = this.#deserializer ? await this.#deserializer.decode(raw) : (raw as ConsumedEvent<V>);
+      // Let lease extensions and responses through between synchronous handlers.
+      for (let pause = yieldIfBusy(); pause; pause = yieldIfBusy()) await pause;
+      const extend = (ms: number) => void (lease.deadline = Math.max(lease.deadline, now() + (ms || 0)));
+      const handle = () => {
+        if (event instanceof DecodeError) throw new RejectJob(event.message);
+        return this.handler({ ...event, tries: leased.tries, signal: lost.signal, extend });
+      };
+      if (!this.#isStopping && !lost.signal.aborted) outcome = await this.#outcomeOf(raw, handle);
+    } catch (error) {
+      this.#fail(error);
+    }
+    finished.abort();
+    // An outcome counts even after its lease has expired, unless another worker has the event.
+    void this.#settle(leased.lease, outcome);
+    this.#running--;
+    this.#changed.notify();
+  }
+
+  async #outcomeOf(event: ConsumedEvent, handle: () => unknown): Promise<Outcome> {
+    try {
+      await withTrace(event, handle);
+      return { case: 'done', value: true };
+    } catch (error) {
+      const where = `offset ${event.offset} of partition ${event.lane.partition} in queue ${this.queue}`;
+      if (this.options.onError) this.options.onError(error, event);
+      else this.cluster.logger.warn(`the handler failed for ${where}: ${messageOf(error)}`);
+      return outcomeOfError(error);
+    }
+  }
+
+  /** Extends a lease whenever a third of it has passed, which leaves time for two more attempts. */
+  async #keepLease(
+    leased: LeasedEvent,
+    renewedAt: number,
+    limit: { deadline: number },
+    lost: AbortController,
+    finished: AbortSignal,
+  ) {
+    const leaseMs = Math.max(Number(leased.leaseMs), MIN_LEASE_MS);
+    const abort = (reason: string, message: string) => lost.abort(new MeridianError(reason, message));
+    for (let isExtending = false; !lost.signal.aborted;) {
+      await sleep(Math.min(leaseMs / 6, limit.deadline - now(), 1000), finished);
+      const time = now();
+      if (finished.aborted) return;
+      if (time >= limit.deadline) return abort('HANDLING_TOO_LONG', 'the handler exceeded maxHandlingMs');
+      if (time >= renewedAt + leaseMs) return abort('LEASE_LOST', 'the lease expired before it could be extended');
+      if (isExtending || time < renewedAt + leaseMs / 3) continue;
+      isExtending = true;
+      void this.#settle(leased.lease, { case: 'extendMs', value: BigInt(leaseMs) }).then((error) => {
+        isExtending = false;
+        if (!error) renewedAt = time;
+        else if (error.reason === 'LEASE_LOST' && !finished.aborted) lost.abort(error);
+      });
+    }
+  }
+
+  /** Queues a settlement, and resolves to its error, if any. One Settle call is in flight at a time. */
+  #settle(lease: Uint8Array, outcome: Outcome): Promise<MeridianError | undefined> {
+    return new Promise((done) => {
+      this.#unsent.push({ lease, outcome, done });
+      if (!this.#isSettling) void this.#settleLoop();
+    });
+  }
+
+  async #settleLoop(): Promise<void> {
+    this.#isSettling = true;
+    while (this.#unsent.length > 0) {
+      const batch = this.#unsent.splice(0, MAX_EVENTS_PER_CALL);
+      const settlements = batch.map(({ lease, outcome }) => ({ lease, outcome }));
+      try {
+        const { leases } = await this.#call(settle, () => ({ settlements }), this.#settling.signal);
+        leases.forEach(({ error }, index) => batch[index]?.done(error && errorOfMessage(error)));
+      } catch (error) {
+        this.cluster.logger.warn(
+          `${batch.length} events of queue ${this.queue} will be redelivered: ${messageOf(error)}`,
+        );
+        for (const { done } of batch) done(asMeridianError(error));
+        if (!this.#settling.signal.aborted) this.#fail(error);
+      }
+    }
+    this.#isSettling = false;
+    this.#changed.notify();
+  }
+
+  /** Makes a call with retries, in the queue's region unless the queue is global. */
+  async #call<M extends typeof receive | typeof settle>(
+    method: M,
+    fields: (node: Node) => RequestOf<M>,
+    signal: AbortSignal,
+  ): Promise<ResponseOf<M>> {
+    for (const retrier = new Retrier(this.cluster, this.#retryTimeoutMs); ;) {
+      const node = this.#pin.pick();
+      const request = {
+        ...fields(node),
+        stream: this.cluster.ref(this.stream),
+        group: this.queue,
+        region: this.#pin.region,
+      };
+      try {
+        const response = await this.cluster.attempt(node, method, request, signal);
+        retrier.succeeded(node);
+        return response;
+      } catch (error) {
+        // Throttling does not count towards the timeout.
+        if (hasReason(error, 'QUOTA_EXCEEDED')) retrier.reset();
+        else this.#pin.onError(error);
+        // Receive creates a missing queue, and a stream that the worker has used may be recreated.
+        const isGone = this.#pin.region !== '' && hasReason(error, 'STREAM_NOT_FOUND', 'STREAM_RECREATED');
+        await retrier.failed(node, error, signal, isGone || hasReason(error, 'GROUP_NOT_FOUND'));
+      }
+    }
+  }
+}

@@ -1,0 +1,41 @@
+/**
+ * An in-memory bus for the unit tests of an application.
+ *
+ * @module @meridian/client/testing
+ */
+
+import { type Client, type ClientOptions, connectWith } from '../client.js';
+import type { Reason } from '../errors.js';
+import { type ConsumedEvent, eventOf } from '../event.js';
+import { MemoryServer, REGION } from './server.js';
+import { ORIGIN } from './state.js';
+
+/**
+ * A bus with one region and no network. Its clients are ordinary clients, so the code under test needs no changes.
+ *
+ * Queues retry without a delay, and leases and sessions never expire. It has no permissions, retention, contracts,
+ * schema compatibility checks, ordered queues or latest-by-key reads.
+ */
+export class FakeBus {
+  readonly #server = new MemoryServer();
+
+  /** Creates a bus with streams, given as names and partition counts. */
+  constructor(streams: Readonly<Record<string, number>> = {}) {
+    for (const [name, partitions] of Object.entries(streams)) this.#server.createStream(name, { partitions });
+  }
+
+  connect(options: Pick<ClientOptions, 'logger'> = {}): Promise<Client> {
+    return connectWith(this.#server.transport(), [REGION], options);
+  }
+
+  /** Returns the events of a stream, in the order in which they were stored. */
+  events(stream: string): ConsumedEvent[] {
+    const { entries, row } = this.#server.stream({ stream });
+    return entries.map(({ partition, event }) => eventOf({ ...ORIGIN, streamId: row.id, partition }, 0n, event));
+  }
+
+  /** Makes all published events fail with this reason. Call it without a reason to store events again. */
+  failPublishes(reason?: Reason): void {
+    this.#server.publishError = reason ? { reason, message: 'the test called failPublishes' } : undefined;
+  }
+}

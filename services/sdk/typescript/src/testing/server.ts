@@ -1,0 +1,245 @@
+// Serves the RPCs that the client uses from memory.
+
+import { randomUUID } from 'node:crypto';
+import {
+  create,
+  type DescMethod,
+  type DescService,
+  fromBinary,
+  type MessageInitShape,
+  type MessageShape,
+  toBinary,
+} from '@bufbuild/protobuf';
+import { asMeridianError, closedError, inRange, MeridianError } from '../errors.js';
+import { readRecords } from '../format/batch.js';
+import { Position } from '../format/position.js';
+import type { AccessService } from '../gen/meridian/v1/access_pb.js';
+import type { ClusterService } from '../gen/meridian/v1/cluster_pb.js';
+import type { StreamRef } from '../gen/meridian/v1/common_pb.js';
+import type { EventService } from '../gen/meridian/v1/events_pb.js';
+import type { GroupService } from '../gen/meridian/v1/groups_pb.js';
+import type { QueueService } from '../gen/meridian/v1/queues_pb.js';
+import type { SchemaDefinition, SchemaService } from '../gen/meridian/v1/schemas_pb.js';
+import { StreamSchema, type StreamService, type StreamSettingsSchema } from '../gen/meridian/v1/streams_pb.js';
+import type { CallListener, RawCall, Transport } from '../net/transport.js';
+import { Notifier, Timer } from '../time.js';
+import { keyOf, MemoryGroup, MemoryQueue, MemoryStream } from './state.js';
+
+export const REGION = 'memory';
+
+/** The server's side of a call. A unary call ends with its first response. */
+interface Responder<O> {
+  send(response: O): void;
+  readonly isEnded: boolean;
+}
+
+type Handlers<S extends DescService> = {
+  [K in keyof S['method']]?: (
+    request: MessageShape<S['method'][K]['input']>,
+    call: Responder<MessageInitShape<S['method'][K]['output']>>,
+  ) => unknown;
+};
+type AllHandlers = Handlers<typeof AccessService> &
+  Handlers<typeof ClusterService> &
+  Handlers<typeof StreamService> &
+  Handlers<typeof EventService> &
+  Handlers<typeof GroupService> &
+  Handlers<typeof QueueService> &
+  Handlers<typeof SchemaService>;
+
+export class MemoryServer {
+  readonly streams = new Map<string, MemoryStream>();
+  publishError: { reason: string; message: string } | undefined;
+  readonly #schemas: SchemaDefinition[] = [];
+  readonly #changed = new Notifier();
+  #lastId = 0n;
+
+  stream(ref: Pick<StreamRef, 'stream'> | undefined, expectedId = 0n): MemoryStream {
+    const found = this.streams.get(ref?.stream ?? '');
+    if (!found) throw new MeridianError('STREAM_NOT_FOUND', `stream ${ref?.stream ?? ''} does not exist`);
+    if (expectedId === 0n || expectedId === found.row.id) return found;
+    const details = { stream_id: String(found.row.id), partitions: String(found.partitions) };
+    throw new MeridianError('STREAM_RECREATED', `stream ${ref?.stream ?? ''} was recreated`, { details });
+  }
+
+  createStream(name: string, settings: MessageInitShape<typeof StreamSettingsSchema> | undefined): MemoryStream {
+    inRange('partition count', settings?.partitions ?? 0, 1, 1024, 'BAD_PARTITION_COUNT');
+    const row = create(StreamSchema, { id: ++this.#lastId, name: { tenant: 'default', stream: name }, settings });
+    const stream = this.streams.get(name) ?? new MemoryStream(row);
+    if (stream.partitions !== settings?.partitions) throw new MeridianError('STREAM_EXISTS', `stream ${name} exists`);
+    this.streams.set(name, stream);
+    return stream;
+  }
+
+  /** Returns a transport for one client. */
+  transport(): Transport {
+    const calls = new Set<(error?: MeridianError) => void>();
+    const open = (_: string, method: DescMethod, listener: CallListener): RawCall => {
+      const end = (error?: MeridianError) => calls.delete(end) && listener.onEnd(error);
+      calls.add(end);
+      setImmediate(() => calls.has(end) && listener.onOpen());
+      const responder: Responder<never> = {
+        send: (response) => {
+          if (calls.has(end)) listener.onMessage(Buffer.from(toBinary(method.output, create(method.output, response))));
+          if (method.methodKind === 'unary') end();
+        },
+        get isEnded() {
+          return !calls.has(end);
+        },
+      };
+      const handle = async (message: Buffer) => {
+        const handler = this.#handlers[method.localName as keyof AllHandlers];
+        if (!handler) throw new MeridianError('FOREIGN', `the in-memory bus does not implement ${method.name}`);
+        const handled = handler(fromBinary(method.input, message) as never, responder as Responder<unknown>);
+        this.#changed.notify();
+        await handled;
+      };
+      const run = (message: Buffer) => void handle(message).catch((error: unknown) => end(asMeridianError(error)));
+      const cancel = () => {
+        end(closedError('call'));
+        this.#changed.notify();
+      };
+      return { send: (...parts) => void setImmediate(run, Buffer.concat(parts)), cancel };
+    };
+    return { isRemote: false, open, close: () => calls.forEach((end) => end(closedError('client'))) };
+  }
+
+  /** Long-polls until the condition holds, the time has passed or the call has ended. */
+  async #until(condition: () => boolean, waitMs: bigint, call: Responder<never>): Promise<void> {
+    const timer = new Timer(Number(waitMs), () => this.#changed.notify());
+    while (waitMs > 0n && !timer.expired && !call.isEnded && !condition()) await this.#changed.wait();
+    timer.stop();
+  }
+
+  #queue(ref: StreamRef | undefined, name: string): MemoryQueue {
+    const { queues } = this.stream(ref);
+    const queue = queues.get(name) ?? new MemoryQueue();
+    queues.set(name, queue);
+    queue.fill(this.stream(ref));
+    return queue;
+  }
+
+  #schemaId(schema: SchemaDefinition | undefined): { version: { id: number } } {
+    if (schema && !this.#schemas.some(({ text }) => text === schema.text)) this.#schemas.push(schema);
+    return { version: { id: this.#schemas.findIndex(({ text }) => text === schema?.text) + 1 } };
+  }
+
+  readonly #handlers: AllHandlers = {
+    whoAmI: (_, call) => call.send({ tenant: 'default' }),
+    getTopology: (_, call) => call.send({ node: 1, region: REGION }),
+    createStream: ({ stream, settings }, call) =>
+      call.send({ stream: this.createStream(stream?.stream ?? '', settings).row }),
+    getStream: ({ stream }, call) => call.send({ stream: this.stream(stream).row }),
+    listStreams: (_, call) => call.send({ streams: [...this.streams.values()].map(({ row }) => row) }),
+    updateStream: ({ stream, settings }, call) => {
+      const found = this.stream(stream);
+      inRange('partition count', settings?.partitions ?? 0, found.partitions, 1024, 'BAD_PARTITION_COUNT');
+      call.send({ stream: (found.row = { ...found.row, settings }) });
+    },
+    deleteStream: ({ stream }, call) => {
+      this.streams.delete(this.stream(stream).row.name?.stream ?? '');
+      call.send({});
+    },
+    lookupSchema: ({ schema }, call) => call.send(this.#schemaId(schema)),
+    getSchema: ({ id }, call) => {
+      const details = { registry_code: '40403' };
+      if (!this.#schemas[id - 1])
+        throw new MeridianError('INVALID_ARGUMENT', `schema ${id} does not exist`, { details });
+      call.send({ id, schema: this.#schemas[id - 1] });
+    },
+    initProducer: (_, call) => call.send({ id: ++this.#lastId }),
+    awaitDurable: (_, call) => call.send({ position: { regions: [REGION] } }),
+
+    publishBatches: ({ requestId, stream, streamId, partition, partitions, batch }, call) => {
+      try {
+        const found = this.stream(stream, streamId);
+        if (this.publishError) throw new MeridianError(this.publishError.reason, this.publishError.message);
+        if (partitions > 0 && partitions < found.partitions) {
+          throw new MeridianError('PARTITIONS_CHANGED', 'partitions were added', {
+            details: { partitions: String(found.partitions) },
+          });
+        }
+        const records = readRecords(Buffer.from(batch));
+        const first = { lane: found.lane(partition), offset: found.append(partition, records), regions: [REGION] };
+        call.send({ requestId, result: { case: 'published', value: { first, events: records.length } } });
+      } catch (cause) {
+        const { reason, message, details } = asMeridianError(cause);
+        call.send({ requestId, result: { case: 'error', value: { reason, message, metadata: details } } });
+      }
+    },
+
+    subscribe: async ({ request: { case: kind, value: start } }, call) => {
+      if (kind !== 'start') return;
+      const { row } = this.stream(start.stream, start.streamId);
+      const position = this.stream(start.stream).positionOf(start.from);
+      call.send({ response: { case: 'started', value: { streamId: row.id, cursor: position.encode() } } });
+      for (let seen = 0; !call.isEnded;) {
+        const found = this.stream(start.stream, row.id);
+        for (const { partition, event } of found.entries.slice(seen)) {
+          if (start.onlyPartitions.length > 0 && !start.onlyPartitions.includes(partition)) continue;
+          if (event.offset < position.get(keyOf(partition)) || event.timestampMs < (start.notBeforeMs ?? 0n)) continue;
+          call.send({ response: { case: 'events', value: { lane: found.lane(partition), events: [event] } } });
+        }
+        seen = found.entries.length;
+        call.send({ response: { case: 'mark', value: { cursor: found.end.encode(), caughtUp: true } } });
+        await this.#until(() => this.stream(start.stream, row.id).entries.length > seen, 25_000n, call);
+      }
+    },
+
+    heartbeat: async (request, call) => {
+      const found = this.stream(request.stream);
+      const group = found.groups.get(request.group) ?? new MemoryGroup(found.positionOf(request.start?.from));
+      found.groups.set(request.group, group);
+      group.heartbeat(request, found.partitions);
+      await this.#until(() => group.generation !== request.generation, request.waitMs, call);
+      const assignment = { partitions: group.assignmentOf(request.member), cursor: group.committed.encode() };
+      call.send({
+        streamId: found.row.id,
+        streamPartitions: found.partitions,
+        generation: group.generation,
+        ...assignment,
+      });
+    },
+    commit: ({ stream, group, holds, cursor }, call) =>
+      call.send({ lost: this.stream(stream).groups.get(group)?.commit(holds, Position.decode(cursor)) }),
+
+    putQueue: ({ stream, group, settings }, call) => {
+      const queue = this.#queue(stream, group);
+      [queue.maxTries, queue.deadLetters] = [settings?.maxTries ? settings.maxTries : 5, settings?.deadLetters ?? ''];
+      call.send({});
+    },
+    receive: async ({ stream, group, maxEvents, waitMs, leaseMs }, call) => {
+      await this.#until(() => this.#queue(stream, group).waiting.length > 0, waitMs, call);
+      const queue = this.#queue(stream, group);
+      const events = queue.waiting.splice(0, call.isEnded ? 0 : maxEvents).map(({ partition, event, tries }) => {
+        const lease = randomUUID();
+        queue.leased.set(lease, { partition, event, tries });
+        return {
+          lease: Buffer.from(lease),
+          lane: this.stream(stream).lane(partition),
+          event,
+          tries: tries + 1,
+          leaseMs: leaseMs || 30_000n,
+        };
+      });
+      call.send({ events, region: REGION });
+    },
+    settle: ({ stream, group, settlements }, call) => {
+      const queue = this.#queue(stream, group);
+      for (const { lease, outcome } of settlements.filter(({ outcome }) => outcome.case !== 'extendMs')) {
+        const entry = queue.leased.get(Buffer.from(lease).toString());
+        queue.leased.delete(Buffer.from(lease).toString());
+        if (!entry || outcome.case === 'done') continue;
+        if (outcome.case === 'giveBack' && (outcome.value.untried || ++entry.tries < queue.maxTries)) {
+          queue.waiting.push(entry);
+          continue;
+        }
+        const name = queue.deadLetters || `${stream?.stream ?? ''}.${group.replaceAll('.', '_')}.dead`;
+        const { key = null, value = null, timestampMs } = entry.event;
+        const dead = this.streams.get(name) ?? this.createStream(name, { partitions: 1 });
+        dead.append(0, [{ key, value, headers: [], timestamp: Number(timestampMs) }]);
+      }
+      call.send({ leases: settlements.map(() => ({})) });
+    },
+  };
+}

@@ -1,0 +1,168 @@
+package meridian.client;
+
+import io.grpc.ManagedChannelBuilder;
+import io.grpc.MethodDescriptor;
+import java.lang.System.Logger.Level;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Set;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.Function;
+import java.util.function.Supplier;
+import meridian.client.Nodes.Node;
+import meridian.v1.StreamRef;
+import meridian.v1.subset.GetTopologyRequest;
+import meridian.v1.subset.Topology;
+
+/** A client's connections. Makes calls with retries and failover, and discovers the other nodes of a region. */
+final class Cluster {
+  static final MethodDescriptor<GetTopologyRequest, Topology> GET_TOPOLOGY =
+      Rpc.method("ClusterService/GetTopology", GetTopologyRequest.getDefaultInstance(), Topology.getDefaultInstance());
+  static final long ATTEMPT_TIMEOUT_MS = 30_000;
+  /** Time for which publishers, consumers and workers retry by default. */
+  static final long OUTAGE_TIMEOUT_MS = 120_000;
+  private static final long DISCOVERY_INTERVAL_MS = 60_000;
+
+  final Nodes nodes;
+  final Credentials credentials;
+  final String tenant;
+  /** The cluster's UUID and bootstrap time. Requests carry it, so that the other side of a split brain rejects them. */
+  volatile String bootstrapId;
+  private final Function<Endpoint, ManagedChannelBuilder<?>> channels;
+  private final long retryTimeoutMs;
+  private final Set<Connection> connections = ConcurrentHashMap.newKeySet();
+  private final Map<String, Long> nextDiscoveryMs = new ConcurrentHashMap<>();
+  private final CompletableFuture<Void> closed = new CompletableFuture<>();
+
+  /** Uses the network unless {@code channels} is set. */
+  Cluster(Settings settings, long retryTimeoutMs, Function<Endpoint, ManagedChannelBuilder<?>> channels) {
+    this.nodes = new Nodes(settings.endpoints());
+    this.credentials = new Credentials(settings.credentials());
+    this.tenant = settings.tenant();
+    this.retryTimeoutMs = retryTimeoutMs;
+    this.channels = channels == null ? credentials::channel : channels;
+  }
+
+  /** Connects to a node, and fails early on a wrong address, certificate or API key. */
+  void start() {
+    Time.daemon("health").newThread(() -> {
+      while (!Time.await(closed, 500)) {
+        connections.removeIf(Connection::isTerminated);
+        connections.forEach(Connection::checkHealth);
+      }
+    }).start();
+    retry(() -> topology(nodes.pick(null)));
+  }
+
+  StreamRef stream(String name) {
+    return StreamRef.newBuilder().setTenant(tenant).setStream(Objects.requireNonNull(name, "the stream's name is null")).build();
+  }
+
+  <Q, R> R call(MethodDescriptor<Q, R> method, Q request) {
+    return retry(() -> attempt(nodes.pick(null), method, request));
+  }
+
+  <R> R retry(Supplier<R> attempt) {
+    return retry(retryTimeoutMs, attempt);
+  }
+
+  <R> R retry(long timeoutMs, Supplier<R> attempt) {
+    Retry retry = new Retry();
+    for (int untrusted = 0; ; ) {
+      try {
+        return attempt.get();
+      } catch (MeridianException e) {
+        // Once any node has responded, a TLS failure may be temporary, as during a certificate rotation.
+        if (!e.isRetryable() || e.is(MeridianException.UNTRUSTED) && nextDiscoveryMs.isEmpty() && ++untrusted >= nodes.all().size()) {
+          throw e;
+        }
+        long delayMs = retry.onFailure(e, Time.nowMs());
+        if (retry.failingMs() >= timeoutMs) {
+          throw retry.timeout(e);
+        }
+        Time.await(closed, Math.min(delayMs, timeoutMs));
+      }
+    }
+  }
+
+  <Q, R> R attempt(Node node, MethodDescriptor<Q, R> method, Q request) {
+    return shared(node).unary(method, request, ATTEMPT_TIMEOUT_MS, () -> {}).await();
+  }
+
+  /** Returns the node's connection for unary calls. Publishers and consumers have their own, to avoid head-of-line blocking. */
+  Connection shared(Node node) {
+    synchronized (node) {
+      if (node.connection == null || !node.connection.isUsable()) {
+        node.connection = connect(node);
+      }
+      return node.connection;
+    }
+  }
+
+  Connection connect(Node node) {
+    Connection connection = new Connection(this, node, channels.apply(node.endpoint).directExecutor().disableRetry()
+        .maxInboundMessageSize(Rpc.MAX_MESSAGE_BYTES).userAgent("meridian-java/0.3.0").build());
+    connections.add(connection);
+    if (isClosed()) {
+      connection.close();
+      throw Errors.closed("client");
+    }
+    return connection;
+  }
+
+  Topology topology(Node node) {
+    Topology topology = attempt(node, GET_TOPOLOGY, GetTopologyRequest.getDefaultInstance());
+    nodes.onTopology(node, topology);
+    return topology;
+  }
+
+  String regionOf(Node node) {
+    return node.region == null ? topology(node).getRegion() : node.region;
+  }
+
+  synchronized void onSuccess(Node node) {
+    nodes.onSuccess(node);
+    String region = String.valueOf(node.region);
+    if (Time.nowMs() >= nextDiscoveryMs.getOrDefault(region, 0L)) {
+      nextDiscoveryMs.put(region, Time.nowMs() + DISCOVERY_INTERVAL_MS);
+      Time.daemon("discovery").newThread(() -> discover(node)).start();
+    }
+  }
+
+  private void discover(Node source) {
+    try {
+      Topology topology = topology(source);
+      for (Node node : nodes.onTopology(source, topology)) {
+        Connection connection = connect(node);
+        var call = connection.unary(GET_TOPOLOGY, GetTopologyRequest.getDefaultInstance(), Connection.PROBE_MS, () -> {});
+        Time.await(call.done, Long.MAX_VALUE);
+        connection.close();
+        Topology other = call.hasResponse ? call.poll() : Topology.getDefaultInstance();
+        if (other.getClusterUuid().equals(topology.getClusterUuid())) {
+          nodes.add(node, other.getNode());
+        }
+      }
+    } catch (MeridianException e) {
+      Errors.LOG.log(Level.DEBUG, "failed to discover other nodes", e);
+    }
+  }
+
+  /** Adopts a response's bootstrap ID, unless it names another bootstrap of the same cluster. */
+  synchronized boolean acceptBootstrapId(String id) {
+    if (id != null && bootstrapId != null && !id.equals(bootstrapId) && bootstrapId.startsWith(id.split("/")[0] + "/")) {
+      return false;
+    }
+    bootstrapId = id == null ? bootstrapId : id;
+    return true;
+  }
+
+  boolean isClosed() {
+    return closed.isDone();
+  }
+
+  void close() {
+    closed.complete(null);
+    connections.forEach(Connection::close);
+  }
+}

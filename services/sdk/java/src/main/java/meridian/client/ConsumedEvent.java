@@ -1,0 +1,82 @@
+package meridian.client;
+
+import java.time.Instant;
+import java.util.List;
+import java.util.Optional;
+
+/** An event with its position in the stream. The application may keep and modify its byte arrays. */
+public final class ConsumedEvent {
+  final Event event;
+  /** Time at which the event was stored, as a hybrid logical clock. */
+  final long hlc;
+  private final Lane lane;
+  private final long offset;
+  private final int tries;
+  private final boolean mayBeRepeated;
+
+  ConsumedEvent(Event event, Lane lane, long offset, long hlc, int tries, boolean mayBeRepeated) {
+    this.event = event;
+    this.lane = lane;
+    this.offset = offset;
+    this.hlc = hlc;
+    this.tries = tries;
+    this.mayBeRepeated = mayBeRepeated;
+  }
+
+  /** Returns the key, or null if the event has none. */
+  public byte[] key() {
+    return event.key;
+  }
+
+  /** Returns the value, or null for a tombstone. */
+  public byte[] value() {
+    return event.value;
+  }
+
+  /** Returns the key decoded as UTF-8, or null. */
+  public String keyText() {
+    return Event.decode(event.key);
+  }
+
+  /** Returns the value decoded as UTF-8, or null for a tombstone. */
+  public String text() {
+    return Event.decode(event.value);
+  }
+
+  public List<Header> headers() {
+    return event.headers;
+  }
+
+  /** Returns the last header with this name. */
+  public Optional<Header> header(String name) {
+    return event.headers.stream().filter(header -> header.name().equals(name)).reduce((earlier, later) -> later);
+  }
+
+  public Instant time() {
+    return Instant.ofEpochMilli(event.timeMs);
+  }
+
+  public Lane lane() {
+    return lane;
+  }
+
+  public long offset() {
+    return offset;
+  }
+
+  /** Returns the number of this attempt in a work queue, starting at 1. It is always 1 for other consumers. */
+  public int tries() {
+    return tries;
+  }
+
+  /** Returns true if a member of the group, or a worker of the queue, may have processed the event before. */
+  public boolean mayBeRepeated() {
+    return mayBeRepeated;
+  }
+
+  /** Describes the event's position. It omits the content, so that it is safe to log. */
+  @Override
+  public String toString() {
+    return "event " + offset + " of lane " + lane;
+  }
+}

@@ -1,0 +1,186 @@
+package meridian.client;
+
+import io.grpc.Metadata;
+import io.grpc.MethodDescriptor;
+import io.grpc.Server;
+import io.grpc.ServerCall;
+import io.grpc.ServerServiceDefinition;
+import io.grpc.Status;
+import io.grpc.inprocess.InProcessChannelBuilder;
+import io.grpc.inprocess.InProcessServerBuilder;
+import java.io.IOException;
+import java.io.UncheckedIOException;
+import java.util.ArrayList;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.TreeMap;
+import java.util.function.BiConsumer;
+import java.util.function.Function;
+import meridian.v1.CreateStreamResponse;
+import meridian.v1.DeleteStreamResponse;
+import meridian.v1.GetSchemaResponse;
+import meridian.v1.GetStreamResponse;
+import meridian.v1.InitProducerResponse;
+import meridian.v1.ListStreamsResponse;
+import meridian.v1.LookupSchemaResponse;
+import meridian.v1.SchemaDefinition;
+import meridian.v1.SchemaVersion;
+import meridian.v1.Stream;
+import meridian.v1.StreamRef;
+import meridian.v1.SubscribeRequest;
+import meridian.v1.SubscribeResponse;
+import meridian.v1.UpdateStreamResponse;
+import meridian.v1.subset.ErrorInfo;
+import meridian.v1.subset.RpcStatus;
+import meridian.v1.subset.Topology;
+
+/**
+ * An in-memory cluster for unit tests. It provides ordinary {@link Client clients}, so the code under test needs no changes.
+ *
+ * <p>It has one region. The oldest member of a group gets all partitions. A queue retries at once, gives up after five attempts, and never
+ * expires a lease. Permissions, retention, schema checks and latest-by-key reads are not implemented.
+ */
+public final class FakeBus implements AutoCloseable {
+  private final Map<String, FakeStream> streams = new TreeMap<>();
+  private final List<SchemaDefinition> schemas = new ArrayList<>();
+  /** For each open subscription, the action that sends it new batches. */
+  private final Map<Object, Runnable> subscriptions = new HashMap<>();
+  private final List<Client> clients = new ArrayList<>();
+  private final Map<String, ServerServiceDefinition.Builder> services = new HashMap<>();
+  private final String name = InProcessServerBuilder.generateName();
+  private final Server server;
+  private long lastId;
+
+  /** Creates a cluster without streams. */
+  public FakeBus() {
+    unary(Cluster.GET_TOPOLOGY, request -> Topology.newBuilder().setNode(1).setRegion("fake").build());
+    unary(Streams.CREATE, request -> CreateStreamResponse.newBuilder().setStream(streams.computeIfAbsent(request.getStream().getStream(),
+        absent -> new FakeStream(Stream.newBuilder().setId(++lastId).setName(request.getStream()).setSettings(request.getSettings())))
+        .info).build());
+    unary(Streams.GET, request -> GetStreamResponse.newBuilder().setStream(stream(request.getStream()).info).build());
+    unary(Streams.LIST, request -> ListStreamsResponse.newBuilder().addAllStreams(streams.values().stream().map(s -> s.info.build()).toList())
+        .build());
+    unary(Streams.UPDATE, request -> UpdateStreamResponse.newBuilder()
+        .setStream(stream(request.getStream()).info.setSettings(request.getSettings())).build());
+    unary(Streams.DELETE, request -> {
+      streams.remove(request.getStream().getStream());
+      return DeleteStreamResponse.getDefaultInstance();
+    });
+    unary(Sender.INIT_PRODUCER, request -> InitProducerResponse.newBuilder().setId(++lastId).build());
+    unary(GroupMember.HEARTBEAT, request -> stream(request.getStream()).heartbeat(request));
+    unary(GroupMember.COMMIT, request -> stream(request.getStream()).commit(request));
+    unary(QueueWorker.RECEIVE, request -> stream(request.getStream()).receive(request));
+    unary(QueueWorker.SETTLE, request -> stream(request.getStream()).settle(request));
+    unary(Serde.LOOKUP, request -> {
+      if (!schemas.contains(request.getSchema())) {
+        schemas.add(request.getSchema());
+      }
+      return LookupSchemaResponse.newBuilder().setVersion(SchemaVersion.newBuilder().setId(schemas.indexOf(request.getSchema()) + 1)).build();
+    });
+    unary(Serde.GET, request -> GetSchemaResponse.newBuilder().setSchema(schemas.get(request.getId() - 1)).build());
+    serve(Sender.PUBLISH, (call, request) -> {
+      call.sendMessage(stream(request.getStream()).publish(request));
+      subscriptions.values().forEach(Runnable::run);
+    });
+    serve(Subscription.SUBSCRIBE, this::subscribe);
+    InProcessServerBuilder builder = InProcessServerBuilder.forName(name);
+    services.values().forEach(service -> builder.addService(service.build()));
+    try {
+      server = builder.build().start();
+    } catch (IOException e) {
+      throw new UncheckedIOException(e);
+    }
+  }
+
+  /** Returns a new client, which is closed with the bus. */
+  public Client client() {
+    Settings settings = new Settings(Map.of(new Endpoint("fake", 0, false), "fake"), "", Map.of());
+    Client client = new Client(new Cluster(settings, 5000, endpoint -> InProcessChannelBuilder.forName(name)));
+    synchronized (this) {
+      clients.add(client);
+    }
+    return client;
+  }
+
+  /** Creates a stream, and returns this bus. */
+  public FakeBus withStream(String stream, int partitions) {
+    try (Client client = client()) {
+      client.streams().create(stream, partitions);
+    }
+    return this;
+  }
+
+  /** Returns the events that a stream has stored, in the order of their arrival. */
+  public synchronized List<ConsumedEvent> events(String stream) {
+    return List.copyOf(stream(StreamRef.newBuilder().setStream(stream).build()).events);
+  }
+
+  /** Returns the events that a queue has rejected or given up on. */
+  public synchronized List<ConsumedEvent> deadLetters(String stream, String queue) {
+    return stream(StreamRef.newBuilder().setStream(stream).build()).deadLetters(queue);
+  }
+
+  @Override
+  public void close() {
+    List<Client> open;
+    synchronized (this) {
+      open = List.copyOf(clients);
+    }
+    try {
+      open.forEach(Client::close);
+    } finally {
+      server.shutdownNow();
+    }
+  }
+
+  private FakeStream stream(StreamRef ref) {
+    if (!streams.containsKey(ref.getStream())) {
+      throw new MeridianException(Status.Code.NOT_FOUND, "STREAM_NOT_FOUND", "stream " + ref.getStream() + " does not exist; create it first");
+    }
+    return streams.get(ref.getStream());
+  }
+
+  private void subscribe(ServerCall<SubscribeRequest, SubscribeResponse> call, SubscribeRequest request) {
+    if (request.hasStart()) {
+      subscriptions.put(call, stream(request.getStart().getStream()).subscribe(request.getStart(), call::sendMessage));
+      subscriptions.get(call).run();
+    }
+  }
+
+  private <Q, R> void unary(MethodDescriptor<Q, R> method, Function<Q, R> handler) {
+    serve(method, (call, request) -> {
+      call.sendMessage(handler.apply(request));
+      call.close(Status.OK, new Metadata());
+    });
+  }
+
+  private <Q, R> void serve(MethodDescriptor<Q, R> method, BiConsumer<ServerCall<Q, R>, Q> handler) {
+    services.computeIfAbsent(method.getServiceName(), ServerServiceDefinition::builder).addMethod(method, (call, headers) -> {
+      call.sendHeaders(new Metadata());
+      call.request(Integer.MAX_VALUE);
+      return new ServerCall.Listener<Q>() {
+        @Override
+        public void onMessage(Q request) {
+          synchronized (FakeBus.this) {
+            try {
+              handler.accept(call, request);
+            } catch (MeridianException e) {
+              Metadata trailers = new Metadata();
+              trailers.put(Errors.STATUS_DETAILS, RpcStatus.newBuilder().addDetails(RpcStatus.Detail.newBuilder().setTypeUrl(Errors.ERROR_INFO)
+                  .setValue(ErrorInfo.newBuilder().setDomain("meridian").setReason(e.reason()).build().toByteString())).build().toByteArray());
+              call.close(e.code.toStatus().withDescription(e.getMessage().substring(e.reason().length() + 2)), trailers);
+            }
+          }
+        }
+
+        @Override
+        public void onCancel() {
+          synchronized (FakeBus.this) {
+            subscriptions.remove(call);
+          }
+        }
+      };
+    });
+  }
+}

@@ -1,0 +1,191 @@
+package meridian.client;
+
+import java.util.ArrayList;
+import java.util.Collection;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.TreeMap;
+import meridian.v1.AssignedPartition;
+import meridian.v1.HeartbeatResponse;
+import meridian.v1.HeldPartition;
+
+/**
+ * The state machine of a group member. It has no clock or I/O, and its user locks it.
+ *
+ * <p>Invariants: no event is delivered after the session has expired by the member's own clock, counted from when the last answered
+ * heartbeat was sent. No offset is committed for an event that the application has not processed.
+ */
+final class GroupState {
+  /** One assignment of a partition to this member. A reassignment creates a new object. */
+  static final class Assignment {
+    final Map<Lane, Progress> lanes = new HashMap<>();
+    AssignedPartition latest;
+
+    int partition() {
+      return latest.getPartition();
+    }
+  }
+
+  /** The offsets after a lane's last delivered, processed and committed event. */
+  static final class Progress {
+    long delivered;
+    long processed;
+    long committed;
+
+    Progress(long start) {
+      delivered = start;
+      processed = start;
+      committed = start;
+    }
+  }
+
+  /** The partitions that the cluster has assigned. */
+  final Map<Integer, Assignment> held = new TreeMap<>();
+  /** The partitions that were announced to the application. Only these are read. */
+  final Map<Integer, Assignment> announced = new TreeMap<>();
+  final long sessionMs;
+  long streamId;
+  int streamPartitions;
+  long generation;
+  /** Send time of the last answered heartbeat, or 0 if the member has to join. */
+  long renewedMs;
+  /** Increases when the partitions change. That makes a heartbeat in flight stale, and restarts the subscription. */
+  int version;
+  /** True while the application has exceeded the time limit for one event. */
+  boolean isStuck;
+  private final long maxHandlingMs;
+  private final Runnable onChange;
+  /** End of the delivered but uncommitted events in the lanes of former partitions, which are repeats if the partition comes back. */
+  private final Map<Lane, Long> deliveredBefore = new HashMap<>();
+  /** Time at which the application received its current event, or 0 while it waits for one. */
+  private long busySinceMs;
+  private Progress current;
+
+  GroupState(long sessionMs, long maxHandlingMs, Runnable onChange) {
+    this.sessionMs = sessionMs;
+    this.maxHandlingMs = maxHandlingMs;
+    this.onChange = onChange;
+  }
+
+  static List<HeldPartition> holds(Collection<Assignment> assignments) {
+    return assignments.stream().map(each -> HeldPartition.newBuilder().setPartition(each.partition()).setEpoch(each.latest.getEpoch()).build())
+        .toList();
+  }
+
+  /** Applies the timeouts: the member loses its partitions if its session has expired or the application is stuck. */
+  void advance(long nowMs) {
+    isStuck = busySinceMs != 0 && nowMs - busySinceMs >= maxHandlingMs;
+    if (renewedMs != 0 && (isStuck || nowMs - renewedMs >= sessionMs)) {
+      renewedMs = 0;
+      release(List.copyOf(held.values()));
+    }
+  }
+
+  /** Applies the response to a heartbeat that was sent at {@code sentMs}, when the state had {@code sentVersion}. */
+  void onHeartbeat(HeartbeatResponse response, long sentMs, int sentVersion, long nowMs) {
+    advance(nowMs);
+    if (sentVersion != version || isStuck || nowMs - sentMs >= sessionMs) {
+      // The assignment is stale. The heartbeat still renewed the session, unless that has ended since.
+      renewedMs = renewedMs == 0 ? 0 : Math.max(renewedMs, sentMs);
+      return;
+    }
+    renewedMs = sentMs;
+    generation = response.getGeneration();
+    Map<Lane, Long> committed = response.getCursor().isEmpty() ? Map.of() : Cursor.decode(response.getCursor()).offsets;
+    boolean hasChanged = streamPartitions != response.getStreamPartitions();
+    Map<Integer, Assignment> next = new TreeMap<>();
+    for (AssignedPartition row : response.getPartitionsList()) {
+      Assignment old = held.get(row.getPartition());
+      boolean isRetained = old != null && old.latest.getEpoch() == row.getEpoch() && response.getStreamId() == streamId;
+      // A revoked partition from which nothing was read is released by the next heartbeat.
+      if (!row.getGiveUp() || isRetained && announced.get(row.getPartition()) == old) {
+        Assignment assignment = isRetained ? old : new Assignment();
+        hasChanged |= isRetained && old.latest.getGiveUp() != row.getGiveUp();
+        assignment.latest = row;
+        committed.entrySet().stream().filter(lane -> !isRetained && lane.getKey().partition() == row.getPartition())
+            .forEach(lane -> assignment.lanes.put(lane.getKey(), new Progress(lane.getValue())));
+        next.put(row.getPartition(), assignment);
+      }
+    }
+    streamId = response.getStreamId();
+    streamPartitions = response.getStreamPartitions();
+    if (hasChanged || !next.equals(held)) {
+      release(held.values().stream().filter(old -> next.get(old.partition()) != old).toList());
+      held.putAll(next);
+    }
+  }
+
+  /** Gives up partitions, so that the next heartbeat omits them. */
+  void release(Collection<Assignment> assignments) {
+    for (Assignment assignment : assignments) {
+      if (held.remove(assignment.partition(), assignment)) {
+        assignment.lanes.forEach((lane, progress) -> deliveredBefore.merge(lane, progress.delivered, Math::max));
+      }
+    }
+    version++;
+    onChange.run();
+  }
+
+  boolean isHeld(Assignment assignment) {
+    return assignment != null && held.get(assignment.partition()) == assignment;
+  }
+
+  /** Returns the position from which to read the announced partitions. */
+  Cursor readPosition() {
+    Cursor cursor = new Cursor(streamId, new HashMap<>());
+    announced.values().forEach(assignment -> assignment.lanes.forEach((lane, progress) -> cursor.offsets.put(lane, progress.delivered)));
+    return cursor;
+  }
+
+  /** Records that a lane is delivered up to an offset. Returns false if its partition may no longer be read. */
+  boolean deliver(Lane lane, long nextOffset, long nowMs) {
+    advance(nowMs);
+    Assignment assignment = announced.get(lane.partition());
+    if (!isHeld(assignment) || assignment.latest.getGiveUp() || lane.streamId() != streamId) {
+      return false;
+    }
+    current = assignment.lanes.computeIfAbsent(lane, absent -> new Progress(0));
+    current.delivered = nextOffset;
+    busySinceMs = nowMs;
+    return true;
+  }
+
+  /** Returns true if an event that was just delivered may have been processed before, by this member or another. */
+  boolean mayBeRepeated(ConsumedEvent event) {
+    AssignedPartition row = announced.get(event.lane().partition()).latest;
+    return event.hlc < row.getRepeatedBeforeHlc() || event.lane().region() == row.getRepeatedRegion()
+        || event.offset() < deliveredBefore.getOrDefault(event.lane(), 0L);
+  }
+
+  /** Records that the application is waiting for an event, and whether it has thereby processed the previous one. */
+  void onPoll(boolean isProcessed, long nowMs) {
+    advance(nowMs);
+    if (current != null && isProcessed) {
+      current.processed = current.delivered;
+    }
+    current = null;
+    busySinceMs = 0;
+    if (isStuck) {
+      isStuck = false;
+      onChange.run();
+    }
+  }
+
+  void markAllProcessed() {
+    announced.values().forEach(assignment -> assignment.lanes.values().forEach(progress -> progress.processed = progress.delivered));
+  }
+
+  /** Returns the partitions with processed but uncommitted events, including lost ones. Adds the offsets of the others to a cursor. */
+  List<Assignment> uncommitted(Cursor cursor) {
+    List<Assignment> due = new ArrayList<>();
+    for (Assignment assignment : announced.values()) {
+      if (assignment.lanes.values().stream().anyMatch(progress -> progress.processed > progress.committed)) {
+        due.add(assignment);
+        assignment.lanes.entrySet().stream().filter(lane -> isHeld(assignment) && lane.getValue().processed > lane.getValue().committed)
+            .forEach(lane -> cursor.offsets.put(lane.getKey(), lane.getValue().processed));
+      }
+    }
+    return due;
+  }
+}

@@ -1,0 +1,159 @@
+package meridian.client;
+
+import io.grpc.MethodDescriptor;
+import io.grpc.Status.Code;
+import java.time.Duration;
+import java.util.List;
+import java.util.Map;
+import meridian.client.Nodes.Node;
+import meridian.client.PublishState.Attempt;
+import meridian.v1.GetStreamRequest;
+import meridian.v1.InitProducerRequest;
+import meridian.v1.InitProducerResponse;
+import meridian.v1.PublishBatchesRequest;
+import meridian.v1.PublishBatchesResponse;
+import meridian.v1.StreamRegion;
+import meridian.v1.subset.Topology;
+
+/** A publisher's thread. It compresses and sends batches, reconnects, and fails over to another region. An interrupt stops it. */
+final class Sender implements Runnable {
+  static final MethodDescriptor<PublishBatchesRequest, PublishBatchesResponse> PUBLISH =
+      Rpc.method("EventService/PublishBatches", PublishBatchesRequest.getDefaultInstance(), PublishBatchesResponse.getDefaultInstance());
+  static final MethodDescriptor<InitProducerRequest, InitProducerResponse> INIT_PRODUCER =
+      Rpc.method("EventService/InitProducer", InitProducerRequest.getDefaultInstance(), InitProducerResponse.getDefaultInstance());
+  /** Time without a response from the region before the publisher fails over. */
+  private static final long FAILOVER_MS = 10_000;
+  private static final long TICK_MS = 1000;
+
+  /** The settings of a publisher. {@code template} has the fields that are the same in every request. */
+  record Options(PublishBatchesRequest template, Compression compression, long timeoutMs, boolean repeatElsewhere, boolean mayBeRestricted) {}
+
+  final Signal wakeup = new Signal();
+  private final Cluster cluster;
+  private final PublishState state;
+  private final Options options;
+  private final Retry retry = new Retry();
+  /** The region of the first node that responded, until a failover. */
+  private String region;
+
+  Sender(Cluster cluster, PublishState state, Options options) {
+    this.cluster = cluster;
+    this.state = state;
+    this.options = options;
+  }
+
+  @Override
+  public void run() {
+    try {
+      while (true) {
+        if (state.pending() == 0) {
+          retry.reset();
+          wakeup.await(Long.MAX_VALUE);
+          continue;
+        }
+        try {
+          Node node = cluster.nodes.pick(region);
+          region = region == null ? cluster.regionOf(node) : region;
+          if (cluster.regionOf(node).equals(region)) {
+            checkRegion(node, List.of(StreamRegion.State.STATE_ACTIVE, StreamRegion.State.STATE_DRAINING));
+            sendTo(node);
+          }
+        } catch (MeridianException e) {
+          onDisconnected(e);
+        }
+      }
+    } catch (Throwable e) {
+      MeridianException cause = Thread.interrupted() ? new MeridianException(Code.CANCELLED, MeridianException.CLOSED,
+          "the publisher was closed before the event was acknowledged" + state.lastErrorNote()) : Errors.unexpected(e);
+      state.rejectNewEvents(cause);
+      state.failPending(cause);
+    }
+  }
+
+  /** Publishes through one node, until the connection fails. */
+  private void sendTo(Node node) {
+    Connection connection = cluster.connect(node);
+    var call = connection.stream(PUBLISH, wakeup);
+    try {
+      while (true) {
+        for (PublishBatchesResponse response = call.poll(); response != null; response = call.poll()) {
+          retry.reset();
+          state.onResponse(response);
+        }
+        MeridianException reason = state.checkProgress(options.timeoutMs()) ? Errors.unreachable(node.endpoint + " made no progress")
+            : state.reasonToReconnect();
+        if (reason != null) {
+          cluster.nodes.onFailure(node, reason);
+          throw reason;
+        }
+        // A call that can send copies the request at once, so a batch's buffer can be reused after its acknowledgement.
+        boolean canSend = call.canSend();
+        Attempt attempt = canSend ? state.next() : null;
+        if (attempt == null) {
+          wakeup.await(canSend ? Math.min(state.delayMs(), TICK_MS) : TICK_MS);
+        } else if (attempt.batch() == null) {
+          InitProducerResponse producer = cluster.attempt(node, INIT_PRODUCER, InitProducerRequest.newBuilder().setTenant(cluster.tenant).build());
+          state.onSession(producer.getId(), producer.getEpoch());
+        } else {
+          call.send(options.template().toBuilder().setRequestId(attempt.id()).setStreamId(attempt.streamId())
+              .setPartition(attempt.partition()).setPartitions(attempt.partitions()).setBatch(attempt.batch().writer.encode(
+                  options.compression(), attempt.session().id(), attempt.session().epoch(), attempt.batch().sequence)).build());
+        }
+      }
+    } finally {
+      call.cancel();
+      connection.close();
+    }
+  }
+
+  private void onDisconnected(MeridianException error) {
+    if (error.is(MeridianException.INTERRUPTED) || error.is(MeridianException.CLOSED)) {
+      throw error;
+    }
+    state.onDisconnected(error);
+    long resumeAtMs = Time.nowMs() + retry.onFailure(error, Time.nowMs());
+    boolean isLost = PublishState.excludesRegion(error) || error.isRetryable() && retry.failingMs() >= FAILOVER_MS;
+    if (isLost && region != null && cluster.nodes.all().stream().anyMatch(this::switchTo)) {
+      state.failOver(error, options.repeatElsewhere());
+      retry.reset();
+      return;
+    }
+    if (!error.isRetryable()) {
+      state.failPending(error);
+    }
+    while (!state.checkProgress(options.timeoutMs()) && Time.nowMs() < resumeAtMs) {
+      wakeup.await(Math.min(resumeAtMs - Time.nowMs(), TICK_MS));
+    }
+  }
+
+  /** Makes the node's region the publisher's, if it is another one that is reachable and accepts the stream's events. */
+  private boolean switchTo(Node node) {
+    try {
+      Topology topology = region.equals(node.region) ? null : cluster.topology(node);
+      if (topology == null || region.equals(node.region) || topology.getRegionsList().stream()
+          .anyMatch(row -> row.getName().equals(node.region) && row.getState() == Topology.Region.State.STATE_DRAINING)) {
+        return false;
+      }
+      checkRegion(node, List.of(StreamRegion.State.STATE_ACTIVE));
+      region = node.region;
+      return true;
+    } catch (MeridianException e) {
+      return false;
+    }
+  }
+
+  /** Keeps the events of a restricted stream from being sent to a region that must not see them. */
+  private void checkRegion(Node node, List<StreamRegion.State> states) {
+    if (!options.mayBeRestricted()) {
+      return;
+    }
+    GetStreamRequest request = GetStreamRequest.newBuilder().setStream(options.template().getStream()).build();
+    List<StreamRegion> rows = cluster.attempt(node, Streams.GET, request).getStream().getRegionsList();
+    String allowed = String.join(",", rows.stream().filter(row -> row.getState() == states.get(0)).map(StreamRegion::getName).toList());
+    if (!allowed.isEmpty() && rows.stream().noneMatch(row -> row.getName().equals(node.region) && states.contains(row.getState()))) {
+      throw new MeridianException(Code.FAILED_PRECONDITION, "PLACEMENT_REFUSED", "stream " + request.getStream().getStream()
+          + " is not stored in region " + node.region + "; add an endpoint in one of its regions: " + allowed,
+          Map.of("allowed_regions", allowed), Duration.ZERO, null);
+    }
+  }
+}

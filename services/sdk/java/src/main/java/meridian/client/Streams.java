@@ -1,0 +1,82 @@
+package meridian.client;
+
+import io.grpc.MethodDescriptor;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.function.UnaryOperator;
+import meridian.v1.CreateStreamRequest;
+import meridian.v1.CreateStreamResponse;
+import meridian.v1.DeleteStreamRequest;
+import meridian.v1.DeleteStreamResponse;
+import meridian.v1.GetStreamRequest;
+import meridian.v1.GetStreamResponse;
+import meridian.v1.ListStreamsRequest;
+import meridian.v1.ListStreamsResponse;
+import meridian.v1.Stream;
+import meridian.v1.UpdateStreamRequest;
+import meridian.v1.UpdateStreamResponse;
+
+/** Creates, changes and deletes the streams of the client's tenant. It is thread-safe. */
+public final class Streams {
+  static final MethodDescriptor<CreateStreamRequest, CreateStreamResponse> CREATE =
+      Rpc.method("StreamService/CreateStream", CreateStreamRequest.getDefaultInstance(), CreateStreamResponse.getDefaultInstance());
+  static final MethodDescriptor<GetStreamRequest, GetStreamResponse> GET =
+      Rpc.method("StreamService/GetStream", GetStreamRequest.getDefaultInstance(), GetStreamResponse.getDefaultInstance());
+  static final MethodDescriptor<ListStreamsRequest, ListStreamsResponse> LIST =
+      Rpc.method("StreamService/ListStreams", ListStreamsRequest.getDefaultInstance(), ListStreamsResponse.getDefaultInstance());
+  static final MethodDescriptor<UpdateStreamRequest, UpdateStreamResponse> UPDATE =
+      Rpc.method("StreamService/UpdateStream", UpdateStreamRequest.getDefaultInstance(), UpdateStreamResponse.getDefaultInstance());
+  static final MethodDescriptor<DeleteStreamRequest, DeleteStreamResponse> DELETE =
+      Rpc.method("StreamService/DeleteStream", DeleteStreamRequest.getDefaultInstance(), DeleteStreamResponse.getDefaultInstance());
+
+  private final Cluster cluster;
+
+  Streams(Cluster cluster) {
+    this.cluster = cluster;
+  }
+
+  /** Creates a stream with unlimited retention. */
+  public StreamInfo create(String name, int partitions) {
+    return create(name, StreamSettings.of(partitions));
+  }
+
+  /** Creates a stream. It succeeds if the stream exists with the same settings, and fails with {@code STREAM_EXISTS} if they differ. */
+  public StreamInfo create(String name, StreamSettings settings) {
+    CreateStreamRequest request = CreateStreamRequest.newBuilder().setStream(cluster.stream(name)).setSettings(settings.proto).build();
+    return StreamInfo.of(cluster.call(CREATE, request).getStream());
+  }
+
+  /** Returns a stream, or fails with {@code STREAM_NOT_FOUND}. */
+  public StreamInfo get(String name) {
+    return StreamInfo.of(fetch(name));
+  }
+
+  /** Lists the streams that the principal may view. */
+  public List<StreamInfo> list() {
+    List<StreamInfo> all = new ArrayList<>();
+    String token = "";
+    do {
+      ListStreamsResponse page = cluster.call(LIST, ListStreamsRequest.newBuilder().setTenant(cluster.tenant).setPageToken(token).build());
+      page.getStreamsList().forEach(stream -> all.add(StreamInfo.of(stream)));
+      token = page.getNextPageToken();
+    } while (!token.isEmpty());
+    return all;
+  }
+
+  /** Applies a change to a stream's current settings. Fails with {@code VERSION_CONFLICT} if someone else changed them meanwhile. */
+  public StreamInfo update(String name, UnaryOperator<StreamSettings> change) {
+    Stream current = fetch(name);
+    return StreamInfo.of(cluster.call(UPDATE, UpdateStreamRequest.newBuilder().setStream(cluster.stream(name)).setHasMinRegions(true)
+        .setSettings(change.apply(StreamInfo.of(current).settings()).proto).setExpectedVersion(current.getVersion()).build()).getStream());
+  }
+
+  /** Deletes a stream with its events, groups and queues. */
+  public void delete(String name) {
+    // With the ID, a retry cannot delete a new stream of the same name.
+    cluster.call(DELETE, DeleteStreamRequest.newBuilder().setStream(cluster.stream(name)).setStreamId(fetch(name).getId()).build());
+  }
+
+  Stream fetch(String name) {
+    return cluster.call(GET, GetStreamRequest.newBuilder().setStream(cluster.stream(name)).build()).getStream();
+  }
+}

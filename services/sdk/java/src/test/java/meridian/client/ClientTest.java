@@ -1,0 +1,179 @@
+package meridian.client;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertInstanceOf;
+import static org.junit.jupiter.api.Assertions.assertNull;
+import static org.junit.jupiter.api.Assertions.assertThrows;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import io.opentelemetry.api.trace.Span;
+import io.opentelemetry.api.trace.SpanContext;
+import io.opentelemetry.api.trace.TraceFlags;
+import io.opentelemetry.api.trace.TraceState;
+import io.opentelemetry.context.Scope;
+import java.io.IOException;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.UUID;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.CompletionException;
+import java.util.concurrent.LinkedBlockingQueue;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.function.Executable;
+
+/** The public API and bad input, on FakeBus. LiveTest runs the same tests on a real node. */
+class ClientTest {
+  final String stream = "test-" + UUID.randomUUID();
+  Client client;
+  Publisher publisher;
+  private final FakeBus bus = new FakeBus();
+
+  Client connect() {
+    return bus.client();
+  }
+
+  @BeforeEach
+  void createStream() {
+    client = connect();
+    client.streams().create(stream, 1);
+    publisher = client.publisher(stream).build();
+  }
+
+  @AfterEach
+  void close() {
+    client.close();
+    bus.close();
+  }
+
+  static void assertReason(String reason, Executable call) {
+    assertEquals(reason, assertThrows(MeridianException.class, call).reason());
+  }
+
+  void publish(String... values) {
+    List.of(values).forEach(value -> publisher.send(Event.of(value)));
+    publisher.flush();
+  }
+
+  @Test
+  void keepsNullsAndNonAsciiText() {
+    publisher.send(Event.of("ключ", "").withHeader("заголовок", "да").withHeader("null", (byte[]) null));
+    publisher.send(Event.tombstone("ключ")).join();
+    var events = client.consumer(stream).build().iterator();
+    ConsumedEvent first = events.next();
+    assertEquals("ключ  [заголовок=да, null=null]", first.keyText() + " " + first.text() + " " + first.headers());
+    assertNull(events.next().value());
+    assertTrue(assertThrows(NullPointerException.class, () -> Event.of("key", (String) null)).getMessage().contains("tombstone"));
+  }
+
+  @Test
+  void startsAtTheEndOrAtACursor() {
+    publish("a", "b");
+    StreamConsumer latest = client.consumer(stream).from(Start.latest()).build();
+    StreamConsumer earliest = client.consumer(stream).build();
+    publish("c");
+    assertEquals("c", latest.iterator().next().text());
+    assertEquals("a", earliest.iterator().next().text());
+    assertEquals("b", client.consumer(stream).from(Start.at(earliest.cursor())).build().iterator().next().text());
+  }
+
+  @Test
+  void rejectsBadEventsAndClosedObjects() {
+    assertReason("EVENT_TOO_LARGE", () -> publisher.send(Event.of(new byte[2 << 20])));
+    assertReason("NO_SUCH_PARTITION", () -> publisher.send(Event.of("a").withPartition(1)));
+    assertReason("STREAM_NOT_FOUND", () -> client.consumer("missing").build());
+    assertReason("STREAM_NOT_FOUND", () -> client.group("missing", "g").build());
+    StreamConsumer consumer = client.consumer(stream).build();
+    GroupConsumer group = client.group(stream, "g").build();
+    QueueWorker worker = client.worker(stream, "q").build();
+    client.close();
+    assertReason("CLOSED", () -> publisher.send(Event.of("a")));
+    assertReason("CLOSED", consumer::iterator);
+    assertReason("CLOSED", group::iterator);
+    assertReason("CLOSED", () -> worker.start(event -> {}));
+    assertReason("CLOSED", () -> client.streams().list());
+  }
+
+  @Test
+  void callbacksCannotStallOrDeadlockThePublisher() {
+    CompletableFuture<Void> release = new CompletableFuture<>();
+    Thread main = Thread.currentThread();
+    CompletableFuture<Boolean> isInCallback;
+    CompletableFuture<Ack> callback;
+    // A callback runs on the calling thread if the event is already acknowledged.
+    do {
+      CompletableFuture<Boolean> entered = new CompletableFuture<>();
+      isInCallback = entered;
+      callback = publisher.send(Event.of("a")).thenApply(ack -> {
+        entered.complete(Thread.currentThread() != main);
+        return Thread.currentThread() == main ? ack : release.thenApply(none -> publisher.send(Event.of("nested"))).join().join();
+      });
+    } while (!isInCallback.join());
+    publisher.send(Event.of("b"));
+    for (ConsumedEvent event : client.consumer(stream).build()) {
+      if (event.text().equals("b")) {
+        break;
+      }
+    }
+    release.complete(null);
+    assertInstanceOf(IllegalStateException.class, assertThrows(CompletionException.class, callback::join).getCause());
+    publish("c");
+  }
+
+  @Test
+  void interruptEndsAWaitButNotAClose() {
+    StreamConsumer consumer = client.consumer(stream).build();
+    CompletableFuture<Ack> delivery = publisher.send(Event.of("a"));
+    Thread.currentThread().interrupt();
+    assertReason("INTERRUPTED", () -> consumer.poll(Duration.ofDays(1)));
+    publisher.close();
+    assertTrue(Thread.interrupted());
+    assertEquals(0, delivery.join().offset());
+    assertEquals("a", consumer.iterator().next().text());
+  }
+
+  @Test
+  void groupRedeliversTheEventWhoseHandlerThrew() {
+    publish("a", "b", "c");
+    CompletableFuture<Void> done = client.group(stream, "g").build().start(event -> {
+      if (event.text().equals("b")) {
+        throw new IOException("expected by the test");
+      }
+    });
+    assertInstanceOf(IOException.class, assertThrows(CompletionException.class, done::join).getCause());
+    assertEquals("b", client.group(stream, "g").build().iterator().next().text());
+  }
+
+  @Test
+  void workerRetriesAfterAnErrorInTheContextOfTheEvent() throws InterruptedException {
+    SpanContext span = SpanContext.create("ab".repeat(16), "cd".repeat(8), TraceFlags.getSampled(), TraceState.getDefault());
+    try (Scope scope = Span.wrap(span).makeCurrent()) {
+      publish("a");
+    }
+    BlockingQueue<String> attempts = new LinkedBlockingQueue<>();
+    client.worker(stream, "q").build().start(event -> {
+      attempts.add(event.tries() + " " + Span.current().getSpanContext().getTraceId());
+      if (event.tries() == 1) {
+        throw new AssertionError("expected by the test");
+      }
+    });
+    assertEquals(List.of("1 " + span.getTraceId(), "2 " + span.getTraceId()), List.of(attempts.take(), attempts.take()));
+  }
+
+  @Test
+  void typedValuesUseConfluentsFraming() {
+    String text = "syntax = \"proto3\"; message A {} message B { string name = 1; }";
+    Serde<String> serde = client.serde(stream, Schema.protobuf(text, Event::encode, Event::decode, 1));
+    byte[] value = serde.serialize("\n\u0001x");
+    assertTrue(ConformanceAgent.hex(value).matches("00.{8}02020a0178"));
+    publisher.send(Event.of(value));
+    publish("untyped");
+    List<ConsumedEvent> events = new ArrayList<>();
+    client.consumer(stream).untilCaughtUp().build().forEach(events::add);
+    assertEquals("\n\u0001x", serde.deserialize(events.get(0)));
+    assertReason("BAD_VALUE", () -> serde.deserialize(events.get(1)));
+  }
+}

@@ -1,0 +1,75 @@
+package meridian.client;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import org.junit.jupiter.api.Tag;
+import org.junit.jupiter.api.Test;
+
+/** Tests against the node that test.sh starts, with TLS and an API key. */
+@Tag("live")
+class LiveTest extends ClientTest {
+  @Override
+  Client connect() {
+    return Client.connect();
+  }
+
+  @Test
+  void runsTheExamplesOfTheGuide() throws Exception {
+    long examples = Files.readAllLines(Path.of("../../../docs/develop/java.md")).stream().filter("```java"::equals).count();
+    for (int n = 1; n <= examples; n++) {
+      Class.forName("Example" + n).getMethod("main", String[].class).invoke(null, (Object) new String[0]);
+    }
+  }
+
+  @Test
+  void followsAddedPartitionsAndARecreatedStream() {
+    publish("a");
+    client.streams().update(stream, settings -> settings.withPartitions(4));
+    List<CompletableFuture<Ack>> acks = new ArrayList<>();
+    for (int n = 0; n < 20; n++) {
+      acks.add(publisher.send(Event.of("key-" + n, "b")));
+    }
+    for (int n = 0; n < 20; n++) {
+      assertEquals(Hashes.partition(Event.encode("key-" + n), 4), acks.get(n).join().lane().partition());
+    }
+    client.streams().delete(stream);
+    long id = client.streams().create(stream, 2).id();
+    assertEquals(id, publisher.send(Event.of("key", "c")).join().lane().streamId());
+  }
+
+  @Test
+  void flushReportsAnIgnoredFailure() {
+    client.streams().delete(stream);
+    publisher.send(Event.of("a"));
+    assertReason("STREAM_NOT_FOUND", publisher::flush);
+  }
+
+  @Test
+  void failsEarlyOnAWrongKeyOrCa() {
+    assertReason("UNAUTHENTICATED", () -> Client.builder().apiKey("mk_" + "0".repeat(16) + "_" + "0".repeat(64)).connect());
+    assertReason("UNTRUSTED", () -> Client.builder().endpoints(client.cluster.nodes.first.endpoint.toString()).connect());
+  }
+
+  @Test
+  void exitFlushesUnsentEventsWithoutOpenTelemetry() throws Exception {
+    String classPath = System.getProperty("java.class.path").replaceAll(":[^:]*tests-jars[^:]*", "");
+    Process child = new ProcessBuilder("java", "-XX:TieredStopAtLevel=1", "-cp", classPath, Forgetful.class.getName(), stream).inheritIO().start();
+    assertEquals(0, child.waitFor());
+    List<ConsumedEvent> events = new ArrayList<>();
+    client.consumer(stream).untilCaughtUp().build().forEach(events::add);
+    assertTrue(events.size() == 1 && events.get(0).text().equals("unflushed"));
+  }
+
+  /** Exits without closing anything. */
+  static final class Forgetful {
+    public static void main(String[] args) {
+      Client.connect().publisher(args[0]).build().send(Event.of("unflushed"));
+    }
+  }
+}

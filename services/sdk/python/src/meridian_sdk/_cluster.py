@@ -1,0 +1,223 @@
+"""A client's state on the I/O thread: connections, node discovery, and calls with retries and failover."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import TypeVar
+
+from . import proto
+from ._clock import running_time
+from ._grpc import Call, Connection, M
+from ._nodes import Node, Nodes
+from ._runtime import IoThread, Resource
+from ._settings import Endpoint, Resolved, parse_endpoint
+from .errors import ClosedError, MeridianError, SettingsError, UnreachableError, is_transport_error
+
+R = TypeVar("R")
+
+_ATTEMPT_TIMEOUT = 30.0
+_PROBE_TIMEOUT = 5.0
+_DISCOVERY_INTERVAL = 60.0
+# Seconds for which publishers, consumers and workers retry by default.
+PROGRESS_TIMEOUT = 120.0
+
+
+def backoff(tries: int) -> float:
+    """Returns an exponential delay with jitter, from 50 ms to 2 s."""
+    return min(0.05 * 2.0 ** min(tries, 8), 2) * random.uniform(0.5, 1)
+
+
+class Cluster(Resource):
+    def __init__(
+        self, io: IoThread, settings: Resolved, dial: Callable[[Endpoint], Awaitable[Connection]], retry_timeout: float
+    ) -> None:
+        self.io, self.retry_timeout, self._dial = io, retry_timeout, dial
+        self.nodes = Nodes([Node(endpoint, region) for endpoint, region in settings.endpoints])
+        self.resources: set[Resource] = set()
+        self._tenant = settings.tenant
+        self._is_closing = self._is_closed = False
+        self._discoveries: dict[str | None, tuple[float, asyncio.Task[None]]] = {}
+        io.clients.add(self)
+
+    def check_open(self) -> None:
+        self.io.check_process()
+        if self._is_closed:
+            raise ClosedError("the client is closed; create a new client")
+
+    def add(self, resource: Resource) -> None:
+        """Registers a resource that the client must shut down."""
+        self.check_open()
+        if self._is_closing:
+            raise ClosedError("the client is closing; create a new client")
+        self.resources.add(resource)
+
+    async def shutdown(self, timeout: float | None) -> None:
+        self._is_closing, results = True, []
+        # Publishers close last, because running handlers may still use them.
+        for closes_last in (False, True):
+            resources = [each for each in list(self.resources) if each.closes_last == closes_last]
+            results += await asyncio.gather(*(each.shutdown(timeout) for each in resources), return_exceptions=True)
+        self._is_closed = True
+        self.io.clients.discard(self)
+        for _, task in self._discoveries.values():
+            task.cancel()
+        for node in self.nodes.all:
+            if node.connection:
+                node.connection.close()
+        for error in filter(None, results):
+            raise error
+
+    async def authenticate(self) -> proto.WhoAmIResponse:
+        identity = await self.call(proto.WhoAmIRequest())
+        self._tenant = self._tenant or identity.tenant
+        return identity
+
+    async def tenant(self) -> str:
+        if not self._tenant and not (identity := await self.authenticate()).tenant:
+            raise SettingsError(f"principal {identity.principal} has access to several tenants; set tenant")
+        return self._tenant
+
+    async def stream(self, name: str) -> proto.StreamRef:
+        return proto.StreamRef(tenant=await self.tenant(), stream=name)
+
+    async def connect(self, node: Node) -> Connection:
+        """Opens a connection that the caller must close."""
+        self.check_open()
+        return await self._dial(node.endpoint)
+
+    async def _connect_shared(self, node: Node) -> MeridianError | None:
+        try:
+            node.connection = await self.connect(node)
+        except MeridianError as error:
+            return error
+        finally:
+            node.connecting = None
+        if self._is_closed:
+            node.connection.close()
+        return None
+
+    async def attempt(self, node: Node, request: proto._Request[M], timeout: float = _ATTEMPT_TIMEOUT) -> M:
+        """Makes one unary call to one node."""
+        self.check_open()
+        deadline = self.io.loop.time() + timeout
+        timed_out = UnreachableError(f"{node.endpoint} did not respond within {timeout:.1f} s")
+        if not node.connection or not node.connection.is_usable:
+            connecting = node.connecting = node.connecting or self.io.spawn(self._connect_shared(node))
+            await asyncio.wait([connecting], timeout=timeout)
+            if error := connecting.result() if connecting.done() else timed_out:
+                raise error
+        assert node.connection
+        call: Call[M] = await node.connection.open(*proto.METHODS[type(request)])
+        timer = self.io.loop.call_at(deadline, call.end, timed_out)
+        try:
+            call.send(request, is_last=True)
+            response = await call.receive()
+            # Wait for the trailers, because nodes limit how many calls a client may reset.
+            with suppress(MeridianError):
+                await call.receive()
+            return response
+        finally:
+            timer.cancel()
+            call.end()
+
+    async def call(self, request: proto._Request[M]) -> M:
+        return await self.retry(lambda node: self.attempt(node, request))
+
+    async def retry(self, attempt: Callable[[Node], Awaitable[R]], pick: Callable[[], Node] | None = None) -> R:
+        """Repeats an attempt until it succeeds, fails permanently or reaches the retry timeout."""
+        retries = Retries(self, self.retry_timeout, pick)
+        while True:
+            node = retries.pick()
+            try:
+                result = await attempt(node)
+            except MeridianError as error:
+                await retries.pause(node, error)
+            else:
+                retries.succeed(node)
+                return result
+
+    async def topology(self, node: Node) -> proto.GetTopologyResponse:
+        """Asks a node for the topology, and records the regions of the known nodes."""
+        topology = await self.attempt(node, proto.GetTopologyRequest(), _PROBE_TIMEOUT)
+        node.id, node.region = topology.node, topology.region
+        for row in topology.nodes:
+            for other in self.nodes.all:
+                if other.region is None and row.endpoint.rstrip("/").split("://")[-1] == other.endpoint.address:
+                    other.id, other.region = row.id, row.region
+        return topology
+
+    async def region_of(self, node: Node) -> str:
+        return (await self.topology(node)).region if node.region is None else node.region
+
+    def record_success(self, node: Node) -> None:
+        self.nodes.record_success(node)
+        last = self._discoveries.get(node.region)
+        if not self._is_closing and (not last or (running_time() - last[0] >= _DISCOVERY_INTERVAL and last[1].done())):
+            self._discoveries[node.region] = running_time(), self.io.spawn(self._discover(node))
+
+    async def _discover(self, known: Node) -> None:
+        """Adds the other nodes of a node's region."""
+        try:
+            topology = await self.topology(known)
+        except MeridianError:
+            return
+        for row in (row for row in topology.nodes if row.region == topology.region):
+            with suppress(MeridianError):
+                # Inherit TLS from the configured endpoint, so that a key meant for TLS is never sent in plaintext.
+                node = Node(parse_endpoint(row.endpoint.split("://")[-1], known.endpoint.is_tls), row.region, row.id)
+                if not self._knows(node):
+                    await self._add_node(node, topology.cluster_uuid)
+
+    def _knows(self, node: Node) -> bool:
+        return any(other.id == node.id or other.endpoint == node.endpoint for other in self.nodes.all)
+
+    async def _add_node(self, node: Node, cluster_uuid: str) -> None:
+        try:
+            # Behind a port mapping or a load balancer, the advertised address may lead elsewhere.
+            answer = await self.attempt(node, proto.GetTopologyRequest(), _PROBE_TIMEOUT)
+            if (answer.node, answer.cluster_uuid) == (node.id, cluster_uuid) and not self._knows(node):
+                self.nodes.all.append(node)
+        finally:
+            if node.connection:
+                node.connection.close()
+
+
+class Retries:
+    """Tracks the consecutive failures of one operation, and waits between its attempts."""
+
+    def __init__(self, cluster: Cluster, timeout: float, pick: Callable[[], Node] | None = None) -> None:
+        self._cluster, self._timeout = cluster, timeout
+        self.pick = pick or cluster.nodes.pick
+        self._tries = 0
+        self._failing_since: float | None = None
+
+    @property
+    def failing_for(self) -> float:
+        return 0 if self._failing_since is None else running_time() - self._failing_since
+
+    def succeed(self, node: Node) -> None:
+        self._cluster.record_success(node)
+        self._tries, self._failing_since = 0, None
+
+    async def pause(self, node: Node, error: MeridianError, retry: bool = False, at_most: float = 30) -> None:
+        """Waits before the next attempt, or raises the final error. `retry` also allows an error that is permanent."""
+        self._cluster.check_open()
+        if not (retry or error.is_retryable):
+            raise error
+        nodes = self._cluster.nodes
+        nodes.record_failure(node, error)
+        if trust_error := nodes.trust_error():
+            raise trust_error
+        if self._failing_since is None:
+            self._failing_since = running_time()
+        if (waited := self.failing_for) >= self._timeout:
+            if not error.is_retryable:
+                raise error
+            message = f"a request to {nodes.names} failed after retrying for {waited:.1f} s"
+            raise UnreachableError(f"{message} (last error: {error.reason}: {error.message})") from error
+        self._tries += 1
+        if not is_transport_error(error) or self.pick().backoff_until > running_time():
+            await asyncio.sleep(min(max(error.retry_after, backoff(self._tries - 1)), self._timeout - waited, at_most))

@@ -1,0 +1,151 @@
+"""gRPC calls: message framing, statuses and the metadata of a request."""
+
+from __future__ import annotations
+
+import base64
+import os
+import sys
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Generic, Protocol, TypeVar
+from urllib.parse import quote, unquote
+
+from google.protobuf.message import DecodeError, Message
+
+from . import proto
+from ._credentials import Authenticator
+from ._runtime import Wakeup
+from .errors import MeridianError, UnreachableError, protocol_error
+from .reasons import Reason
+
+M = TypeVar("M", bound=Message)
+
+PUBLISH_BATCHES = "/meridian.v1.EventService/PublishBatches"
+SUBSCRIBE = "/meridian.v1.EventService/Subscribe"
+# The largest batch plus its envelope.
+MAX_MESSAGE_BYTES = 9 << 20
+_BOOTSTRAP_HEADER = "meridian-founding"
+# The codes with which a proxy reports a broken connection.
+_TRANSIENT_CODES = (1, 2, 4, 8, 13, 14)
+
+
+class Call(Generic[M]):
+    """One call, unary or streaming. A connection supplies `write` and `reset`, and feeds the responses."""
+
+    def __init__(self, response_type: type[M], write: Callable[[bytes, bool], None], reset: Callable[[], None]) -> None:
+        self._response_type, self._write, self._reset = response_type, write, reset
+        self._input = bytearray()
+        self._responses: deque[M] = deque()
+        self.error: MeridianError | None = None
+        # True while sent data waits for flow control.
+        self.is_congested = False
+        # Set when a response or an error arrives, or congestion ends.
+        self.wakeup = Wakeup()
+
+    def send(self, request: Message, is_last: bool = False) -> None:
+        if not self.error:
+            data = request.SerializeToString()
+            self._write(len(data).to_bytes(5, "big") + data, is_last)
+
+    def poll(self) -> M | None:
+        """Returns a response that has arrived. Raises an error once the call has ended, even successfully."""
+        if self._responses:
+            return self._responses.popleft()
+        if self.error:
+            raise self.error
+        return None
+
+    async def receive(self) -> M:
+        while (response := self.poll()) is None:
+            await self.wakeup.wait()
+        return response
+
+    def end(self, error: MeridianError | None = None) -> None:
+        if not self.error:
+            self.error = error or UnreachableError("the node ended the call")
+            self._reset()
+            self.wakeup.set()
+
+    def feed(self, data: bytes | memoryview) -> None:
+        self._input += data
+        while len(self._input) >= 5 and not self.error:
+            # The first byte is the compression flag, which the client never allows.
+            end = 5 + int.from_bytes(self._input[:5], "big")
+            if end > 5 + MAX_MESSAGE_BYTES:
+                self.end(protocol_error("a response is compressed or too large"))
+            elif len(self._input) < end:
+                return
+            else:
+                with memoryview(self._input) as view:
+                    encoded = bytes(view[5:end])
+                del self._input[:end]
+                try:
+                    self._responses.append(self._response_type.FromString(encoded))
+                except DecodeError as error:
+                    self.end(protocol_error(str(error)))
+                self.wakeup.set()
+
+
+class Connection(Protocol):
+    """A connection to a node, or to the in-memory cluster."""
+
+    @property
+    def is_usable(self) -> bool: ...
+    async def open(self, path: str, response_type: type[M]) -> Call[M]: ...
+    def close(self) -> None: ...
+
+
+class Metadata:
+    """Creates the headers of a client's requests, and interprets those of the responses."""
+
+    def __init__(self, authenticator: Authenticator) -> None:
+        self.authenticator = authenticator
+        # A stream's list of clients shows this name.
+        self._user_agent = quote(os.path.basename(sys.argv[0] if sys.argv else ""), errors="replace") or "python"
+        # UUID/MILLISECONDS of the cluster that responded first. Nodes of another bootstrap reject it.
+        self._bootstrap_id = ""
+
+    def request_headers(self) -> dict[str, str]:
+        headers = {"content-type": "application/grpc", "te": "trailers", "user-agent": self._user_agent}
+        if key := self.authenticator.api_key():
+            headers["authorization"] = f"Bearer {key}"
+        if self._bootstrap_id:
+            headers[_BOOTSTRAP_HEADER] = self._bootstrap_id
+        return headers
+
+    def error_of(self, request: Mapping[str, str], response: Mapping[str, str]) -> MeridianError | None:
+        """Returns the error in a response's headers or trailers."""
+        if (bootstrap_id := response.get(_BOOTSTRAP_HEADER, self._bootstrap_id)) != self._bootstrap_id:
+            if self._bootstrap_id.startswith(bootstrap_id.split("/")[0] + "/"):
+                return UnreachableError("split brain: two nodes belong to separately bootstrapped clusters")
+            self._bootstrap_id = bootstrap_id
+        if (code := response.get("grpc-status", "0")) == "0":
+            status = response.get(":status", "200")
+            if status in ("429", "502", "503", "504"):
+                return UnreachableError(f"a proxy returned HTTP status {status}")
+            return None if status == "200" else protocol_error(f"unexpected HTTP status {status}")
+        error = _status_error(int(code), response)
+        if error.reason == Reason.UNAUTHENTICATED and (key := self.authenticator.api_key(reload=True)):
+            if request.get("authorization") != f"Bearer {key}":
+                return MeridianError(Reason.UNAUTHENTICATED, "the API key was rotated", code=14)
+        return error
+
+
+def _status_error(code: int, trailers: Mapping[str, str]) -> MeridianError:
+    message, info, delay = unquote(trailers.get("grpc-message", "")), proto.RpcErrorInfo(), proto.RpcDuration()
+    with suppress(ValueError, DecodeError):
+        status = proto.RpcStatus.FromString(base64.b64decode(trailers.get("grpc-status-details-bin", "") + "=="))
+        for detail in status.details:
+            if detail.type_url.endswith("/google.rpc.ErrorInfo"):
+                info = proto.RpcErrorInfo.FromString(detail.value)
+            elif detail.type_url.endswith("/google.rpc.RetryInfo"):
+                delay = proto.RpcRetryInfo.FromString(detail.value).retry_delay
+    if info.domain != "meridian":
+        message = f"gRPC status {code}: {message}"
+        is_transient = code in _TRANSIENT_CODES
+        return UnreachableError(message) if is_transient else MeridianError(Reason.FOREIGN, message, code=code)
+    if request_id := trailers.get("x-request-id"):
+        info.metadata["request_id"] = request_id
+    retry_after = delay.seconds + delay.nanos / 1e9
+    return MeridianError(info.reason, message, code=code, details=info.metadata, retry_after=retry_after)

@@ -1,0 +1,117 @@
+"""The state machine of a group member. It has no clock, network or lock.
+
+Invariants: no event is delivered after the session has expired, counted from when the last answered heartbeat was
+sent. No offset is committed for an event that the application has not processed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from . import _cursor, proto
+from ._reader import Progress
+from .events import Lane
+
+
+@dataclass(eq=False)
+class Assignment:
+    """One assignment of a partition to this member. A reassignment creates a new object."""
+
+    partition: int
+    epoch: int
+    lanes: dict[Lane, Progress]
+    repeated_before_hlc: int = 0
+    repeated_region: int = 0
+    is_revoked: bool = False
+    is_paused: bool = False
+
+
+def holds_of(assignments: Iterable[Assignment]) -> list[proto.HeldPartition]:
+    return [proto.HeldPartition(partition=each.partition, epoch=each.epoch) for each in assignments]
+
+
+class Member:
+    def __init__(self) -> None:
+        self.stream_id = self.stream_partitions = self.generation = 0
+        # 0 if the member has to join.
+        self.expires_at = 0.0
+        self.held: dict[int, Assignment] = {}
+        # The assignments that the application knows about. Only these are read.
+        self.announced: dict[int, Assignment] = {}
+        # The end of the delivered but uncommitted events of former assignments.
+        self.redelivered_before: dict[Lane, int] = {}
+        # Changes with `held`. The response to a heartbeat of an older version is stale.
+        self.version = 0
+        # Changes when the subscription must be replaced.
+        self.read_version = 0
+
+    def drop(self, assignments: Iterable[Assignment]) -> None:
+        """Stops holding partitions, so that the next heartbeat omits them."""
+        for each in list(assignments):
+            if self.is_held(each):
+                uncommitted = {lane: at.delivered for lane, at in each.lanes.items() if at.delivered > at.committed}
+                self.redelivered_before |= uncommitted
+                del self.held[each.partition]
+                self._changed()
+
+    def expire(self) -> None:
+        if self.expires_at:
+            self.drop(self.held.values())
+            self.expires_at = 0
+            self._changed()
+
+    def _changed(self) -> None:
+        self.version += 1
+        self.read_version += 1
+
+    def is_held(self, assignment: Assignment) -> bool:
+        return self.held.get(assignment.partition) is assignment
+
+    def on_response(self, response: proto.HeartbeatResponse, version: int, expires_at: float) -> None:
+        if version != self.version:
+            # The assignment is stale, but the heartbeat has renewed the session, unless that has ended since.
+            self.expires_at = self.expires_at and expires_at
+            return
+        offsets = _cursor.decode(response.cursor)[1] if response.cursor else {}
+        rows = {row.partition: row for row in response.partitions}
+        self.drop(
+            each
+            for number, each in self.held.items()
+            if response.stream_id != self.stream_id or number not in rows or rows[number].epoch != each.epoch
+        )
+        for number, row in rows.items():
+            assignment = self.held.get(number)
+            if row.give_up and (not assignment or self.announced.get(number) is not assignment):
+                # Nothing was read from this partition, so the next heartbeat can release it.
+                self.drop([assignment] if assignment else [])
+                continue
+            if not assignment:
+                lanes = {lane: Progress(at, at, at) for lane, at in offsets.items() if lane.partition == number}
+                assignment = self.held[number] = Assignment(number, row.epoch, lanes)
+                self._changed()
+            if assignment.is_revoked != row.give_up:
+                assignment.is_revoked = row.give_up
+                self._changed()
+            assignment.repeated_before_hlc = row.repeated_before_hlc
+            assignment.repeated_region = row.repeated_region
+        # After a partition increase, the old subscription gets no more events.
+        self.read_version += self.stream_partitions != response.stream_partitions
+        self.stream_id, self.stream_partitions = response.stream_id, response.stream_partitions
+        self.generation, self.expires_at = response.generation, expires_at
+
+    def changes(self) -> tuple[list[Assignment], list[Assignment], list[Assignment]]:
+        """Returns the lost, revoked and new assignments that the application has not been told about."""
+        return (
+            [each for each in self.announced.values() if not self.is_held(each)],
+            [each for each in self.announced.values() if self.is_held(each) and each.is_revoked],
+            [each for number, each in self.held.items() if number not in self.announced],
+        )
+
+    def uncommitted(self) -> list[tuple[Assignment, Lane, int]]:
+        return [
+            (assignment, lane, progress.processed)
+            for assignment in self.announced.values()
+            for lane, progress in assignment.lanes.items()
+            if progress.processed > progress.committed
+        ]

@@ -1,0 +1,224 @@
+"""The part of iteration that plain consumers and group members share. It runs in the application's thread."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Generic, Literal, TypedDict, TypeVar
+
+from typing_extensions import Self
+
+from . import _cursor, proto
+from ._cluster import PROGRESS_TIMEOUT, Cluster
+from ._handle import AsyncHandle, BlockingHandle
+from ._records import decode_batch
+from ._registry import Decoder
+from ._runtime import Signal, Waiter, call_soon, drive
+from ._subscription import Chunk, Subscription
+from .errors import ClosedError, DecodeError, GapError, SettingsError, check_range
+from .events import AnyEvent, Event, Gap, Lane, T
+from .schemas import Schema
+
+
+class ReaderOptions(TypedDict, total=False):
+    start: Literal["earliest", "latest"] | datetime
+    """Where a consumer or a new group starts if there is no cursor. Defaults to the earliest event."""
+    cursor: str | None
+    """Resumes after this position."""
+    buffer_bytes: int
+    """The maximum size of prefetched batches. Defaults to 4 MiB."""
+    progress_timeout: float
+    """Seconds for which the consumer retries while no node is reachable. Defaults to 120."""
+    on_gap: Callable[[Gap], object] | None
+    """Receives missing offsets. Without it, iteration raises `GapError`."""
+    on_decode_error: Callable[[DecodeError], object] | None
+    """Receives events that do not match the schema. Without it, iteration raises the error."""
+
+
+@dataclass(kw_only=True)
+class ReaderConfig:
+    start: Literal["earliest", "latest"] | datetime = "earliest"
+    cursor: str | None = None
+    buffer_bytes: int = 4 << 20
+    progress_timeout: float = PROGRESS_TIMEOUT
+    on_gap: Callable[[Gap], object] | None = None
+    on_decode_error: Callable[[DecodeError], object] | None = None
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.start, datetime) and self.start not in ("earliest", "latest"):
+            raise SettingsError(f'invalid start {self.start!r}: expected "earliest", "latest" or a datetime')
+        check_range("buffer_bytes", self.buffer_bytes, 1, 1 << 30)
+        check_range("progress_timeout", self.progress_timeout, 0.001, float("inf"))
+
+    @property
+    def start_ms(self) -> int | None:
+        return max(round(self.start.timestamp() * 1000), 0) if isinstance(self.start, datetime) else None
+
+    def set_start(self, message: proto.SubscribeStart | proto.GroupStart) -> None:
+        if self.cursor:
+            message.cursor = _cursor.from_text(self.cursor)
+        elif self.start_ms is not None:
+            message.time_ms = self.start_ms
+        else:
+            (message.latest if self.start == "latest" else message.earliest).SetInParent()
+
+
+@dataclass(slots=True)
+class Progress:
+    """The offsets after the last delivered, processed and committed event of a lane."""
+
+    delivered: int = 0
+    processed: int = 0
+    committed: int = 0
+
+
+class AsyncReader(AsyncHandle, ABC, Generic[T]):
+    def __init__(
+        self, cluster: Cluster, waiter: Waiter, stream: str, schema: Schema[T] | None, config: ReaderConfig
+    ) -> None:
+        self._cluster, self._io, self._waiter, self._stream, self._reading = cluster, cluster.io, waiter, stream, config
+        self._decoder = Decoder(cluster, waiter, stream, schema) if schema else None
+        self._changed = Signal()
+        self._subscription: Subscription | None = None
+        # The undelivered events of the current chunk in reverse order, and the progress of their lane.
+        self._events: list[AnyEvent] = []
+        self._progress = Progress()
+        self._is_stopped = self._is_closed = self._is_waiting = False
+
+    @abstractmethod
+    def _take(self) -> Event[T] | None:
+        """Delivers the next event, unless it must be decoded or anything else must happen first."""
+
+    @abstractmethod
+    async def _prepare(self) -> bool:
+        """Updates the subscription. Returns whether its events may be delivered."""
+
+    @abstractmethod
+    def _progress_of(self, lane: Lane) -> Progress: ...
+
+    def _select(self, chunk: Chunk, events: list[AnyEvent]) -> list[AnyEvent]:
+        """Filters or annotates the events of a chunk."""
+        return events
+
+    def _is_current(self) -> bool:
+        """Whether the subscription is still the right one."""
+        return True
+
+    async def _on_ended(self, subscription: Subscription) -> None:
+        self._subscribe(None)
+        raise subscription.error or StopAsyncIteration
+
+    def _subscribe(self, subscription: Subscription | None) -> None:
+        if self._subscription:
+            call_soon(self._io.loop, self._subscription.cancel)
+        self._subscription, self._events = subscription, []
+        if subscription:
+            call_soon(self._io.loop, subscription.start)
+
+    def _check_open(self) -> None:
+        self._io.check_process()
+        if self._is_closed:
+            raise ClosedError("the consumer is closed; create a new consumer")
+
+    def _end(self) -> None:
+        """Stops reading for good. Runs on the I/O thread."""
+        self._is_stopped = self._is_closed = True
+        if self._subscription:
+            self._subscription.cancel()
+        self._changed.notify()
+
+    def stop(self) -> None:
+        """Ends the iteration after the current event. Any thread or signal handler can call it."""
+        self._is_stopped = True
+        if not self._io.is_inherited:
+            call_soon(self._io.loop, self._changed.notify)
+
+    def __aiter__(self) -> Self:
+        self._check_open()
+        return self
+
+    async def __anext__(self) -> Event[T]:
+        return self._take() or await self._next()
+
+    async def _next(self) -> Event[T]:
+        self._io.check_process()
+        if self._is_waiting:
+            raise RuntimeError("a consumer has only one reader; use a group or a queue to share its events")
+        self._is_waiting = True
+        try:
+            while True:
+                changed = self._changed.future()
+                is_readable = await self._prepare()
+                if self._is_stopped:
+                    raise StopAsyncIteration
+                if not is_readable or not (subscription := self._subscription):
+                    await self._waiter.wait(changed, 0.5)
+                elif self._events:
+                    if event := await self._decode(self._decoder) if self._decoder else self._take():
+                        return event
+                elif subscription.has_ended and not subscription.chunks:
+                    await self._on_ended(subscription)
+                elif subscription.chunks:
+                    await self._load(subscription)
+                else:
+                    # The timeout lets a group member notice that the application's event loop is still running.
+                    await self._waiter.wait(changed, 0.5)
+        finally:
+            self._is_waiting = False
+
+    async def _load(self, subscription: Subscription) -> None:
+        """Loads the first chunk, and only then removes it. After Ctrl-C in between, loading it again is harmless."""
+        chunk = subscription.chunks[0]
+        progress = self._progress = self._progress_of(chunk.lane)
+        if chunk.batch:
+            events = decode_batch(chunk.batch, chunk.lane, chunk.base_offset)
+            del events[: max(chunk.first, progress.delivered) - chunk.base_offset]
+            self._events = self._select(chunk, events)[::-1]
+        elif chunk.gap and self._reading.on_gap:
+            await self._call_back(self._reading.on_gap, chunk.gap)
+        if not self._events:
+            progress.delivered = chunk.next
+        subscription.pop()
+        if chunk.gap and not self._reading.on_gap:
+            raise GapError(chunk.gap)
+
+    async def _decode(self, decoder: Decoder) -> Event[T] | None:
+        """Delivers the next typed event. If its schema cannot be fetched, the event stays undelivered."""
+        event, failure, value = self._events[-1], None, None
+        try:
+            value = await decoder.decode(event)
+        except DecodeError as error:
+            failure = error
+        if not self._is_current():
+            return None
+        if failure and self._reading.on_decode_error:
+            await self._call_back(self._reading.on_decode_error, failure)
+        self._progress.delivered = self._events.pop().offset + 1
+        if not failure:
+            event.value = value
+            return event
+        if not self._reading.on_decode_error:
+            raise failure
+        return None
+
+
+R = TypeVar("R", bound=AsyncReader[Any])
+U = TypeVar("U")
+
+
+class BlockingReader(BlockingHandle[R], Generic[R, U]):
+    def stop(self) -> None:
+        """Ends the iteration after the current event. Any thread or signal handler can call it."""
+        self._inner.stop()
+
+    def __iter__(self) -> Self:
+        self._inner._check_open()
+        return self
+
+    def __next__(self) -> Event[U]:
+        try:
+            return self._inner._take() or drive(self._inner._next())
+        except StopAsyncIteration:
+            raise StopIteration from None

@@ -1,0 +1,175 @@
+"""Encodes and decodes Kafka's RecordBatch v2, and maps keys to partitions.
+
+This code runs for every event, so it inlines the common cases instead of calling helpers.
+"""
+
+import struct
+from functools import lru_cache
+
+import google_crc32c
+
+from ._compression import CODECS, Compression, compress, decompress
+from .errors import MeridianError
+from .events import Event, Headers, Lane, RawEvent
+from .reasons import Reason
+
+# Base offset, length, leader epoch, magic byte and checksum.
+_PREFIX = struct.Struct(">QIiBI")
+# Attributes, last offset delta, first and highest timestamp, producer ID, epoch, sequence number and event count.
+_FIELDS = struct.Struct(">HiqqqhiI")
+_HEADER_BYTES = _PREFIX.size + _FIELDS.size
+_MAGIC = 2
+NO_PRODUCER = (-1, -1, -1)
+
+
+class _Varints(dict[int, bytes]):
+    """Zigzag varints by value. Small values are cached."""
+
+    def __missing__(self, number: int) -> bytes:
+        rest, encoded = (number << 1) ^ (number >> 63), bytearray()
+        while rest > 0x7F:
+            encoded.append(rest & 0x7F | 0x80)
+            rest >>= 7
+        result = bytes([*encoded, rest])
+        if -1 <= number < 8192:
+            self[number] = result
+        return result
+
+
+VARINTS = _Varints()
+
+
+def read_varint(data: bytes, at: int) -> tuple[int, int]:
+    """Returns a zigzag varint and the position after it."""
+    number = shift = 0
+    while (byte := data[at]) > 0x7F:
+        number |= (byte & 0x7F) << shift
+        shift += 7
+        at += 1
+    number |= byte << shift
+    return (number >> 1) ^ -(number & 1), at + 1
+
+
+def encode_record(index: int, time_delta: int, key: bytes | None, value: bytes | None, headers: Headers) -> bytes:
+    tail = b"\0"
+    if headers:
+        parts = [VARINTS[len(headers)]]
+        for name, content in headers:
+            text = name.encode()
+            parts += (VARINTS[len(text)], text, VARINTS[-1 if content is None else len(content)], content or b"")
+        tail = b"".join(parts)
+    key_size = b"\1" if key is None else VARINTS[len(key)]
+    value_size = b"\1" if value is None else VARINTS[len(value)]
+    head = b"".join((b"\0", VARINTS[time_delta], VARINTS[index], key_size, key or b"", value_size))
+    value = value or b""
+    return b"".join((VARINTS[len(head) + len(value) + len(tail)], head, value, tail))
+
+
+def encode_batch(
+    records: list[bytes], first_time: int, last_time: int, codec: Compression, producer: tuple[int, int, int]
+) -> bytes:
+    plain = b"".join(records)
+    content = compress(codec, plain)
+    if len(content) > len(plain) - len(plain) // 16:
+        content, codec = plain, "none"
+    fields = _FIELDS.pack(CODECS.index(codec), len(records) - 1, first_time, last_time, *producer, len(records))
+    checksum = google_crc32c.extend(google_crc32c.value(fields), content)
+    return b"".join((_PREFIX.pack(0, _HEADER_BYTES - 12 + len(content), -1, _MAGIC, checksum), fields, content))
+
+
+def producer_of(batch: bytes) -> tuple[int, ...]:
+    """Returns the producer's ID and epoch, and the sequence number."""
+    return _FIELDS.unpack_from(batch, _PREFIX.size)[4:7]
+
+
+def decode_batch(batch: bytes, lane: Lane, base_offset: int) -> list[RawEvent]:
+    try:
+        _, length, _, magic, checksum = _PREFIX.unpack_from(batch)
+        data = batch[_PREFIX.size :]
+        if magic != _MAGIC or length != len(batch) - 12 or checksum != google_crc32c.value(data):
+            raise ValueError("wrong format, length or checksum")
+        attributes, _, first_time, *_, count = _FIELDS.unpack_from(data)
+        start = _FIELDS.size
+        if attributes & 7:
+            data, start = decompress(CODECS[attributes & 7], data[start:]), 0
+        return _decode_records(data, start, lane, range(base_offset, base_offset + count), first_time)
+    except Exception as error:  # Each codec has its own exception types.
+        message = f"the batch at offset {base_offset} of lane {lane} is corrupt: {error}"
+        raise MeridianError(Reason.DAMAGED, message) from error
+
+
+def _decode_records(data: bytes, at: int, lane: Lane, offsets: range, first_time: int) -> list[RawEvent]:
+    events = []
+    for offset in offsets:
+        # Skip the record's length and attributes.
+        while data[at] > 0x7F:
+            at += 1
+        if (byte := data[at + 2]) < 0x80 and not byte & 1:
+            time_delta = byte >> 1
+            at += 3
+        else:
+            time_delta, at = read_varint(data, at + 2)
+        # Skip the offset delta: the offsets of a batch are contiguous.
+        while data[at] > 0x7F:
+            at += 1
+
+        if (byte := data[at + 1]) == 1:
+            key = None
+            at += 2
+        elif byte < 0x80:
+            key = data[at + 2 : (at := at + 2 + (byte >> 1))]
+        else:
+            key, at = _read_bytes(data, at + 1)
+
+        if (byte := data[at]) > 0x7F and (high := data[at + 1]) < 0x80:
+            value: bytes | None = data[at + 2 : (at := at + 2 + (high << 6) + (byte >> 1) - 64)]
+        elif byte < 0x80 and byte != 1:
+            value = data[at + 1 : (at := at + 1 + (byte >> 1))]
+        else:
+            value, at = _read_bytes(data, at)
+
+        if data[at]:
+            headers, at = _read_headers(data, at)
+            events.append(Event(lane, offset, first_time + time_delta, key, value, headers))
+        else:
+            at += 1
+            events.append(Event(lane, offset, first_time + time_delta, key, value))
+    if at != len(data):
+        raise ValueError("the records do not match the batch's length")
+    return events
+
+
+def _read_bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
+    size, at = read_varint(data, at)
+    return (None, at) if size < 0 else (data[at : at + size], at + size)
+
+
+def _read_headers(data: bytes, at: int) -> tuple[Headers, int]:
+    count, at = read_varint(data, at)
+    headers = []
+    for _ in range(count):
+        name, at = _read_bytes(data, at)
+        value, at = _read_bytes(data, at)
+        headers.append(((name or b"").decode(errors="replace"), value))
+    return tuple(headers), at
+
+
+def _murmur2(key: bytes) -> int:
+    """Returns the low 31 bits of MurmurHash2 with Kafka's seed."""
+    factor, mask = 0x5BD1E995, 0xFFFFFFFF
+    state = 0x9747B28C ^ len(key)
+    for word in struct.unpack_from(f"<{len(key) // 4}I", key):
+        word = word * factor & mask
+        state = (state * factor ^ (word ^ word >> 24) * factor) & mask
+    if rest := len(key) % 4:
+        state = (state ^ int.from_bytes(key[-rest:], "little")) * factor & mask
+    state = (state ^ state >> 13) * factor & mask
+    return (state ^ state >> 15) & 0x7FFFFFFF
+
+
+_cached_murmur2 = lru_cache(4096)(_murmur2)
+
+
+def partition_for_key(key: bytes, partitions: int) -> int:
+    """Returns a key's partition. All Meridian clients and Kafka's murmur2 partitioner use this mapping."""
+    return (_cached_murmur2(key) if len(key) <= 256 else _murmur2(key)) % partitions

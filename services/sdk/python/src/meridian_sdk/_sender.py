@@ -1,0 +1,239 @@
+"""Sends a publisher's batches on the I/O thread, reconnects, and fails over to another region."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import closing, suppress
+from dataclasses import dataclass
+
+from . import proto
+from ._clock import elapsed_time, running_time
+from ._cluster import PROGRESS_TIMEOUT, Cluster, backoff
+from ._compression import CODECS, Compression
+from ._grpc import PUBLISH_BATCHES, Call
+from ._nodes import Node
+from ._outbox import Outbox, Switch, excludes_region
+from ._partition import Session
+from ._runtime import Resource, Signal, Wakeup, log
+from .errors import UNAVAILABLE, ClosedError, MeridianError, SettingsError, UnreachableError, check_range
+from .reasons import Reason
+
+FAILOVER_TIMEOUT = 10.0
+# Consecutive retryable rejections after which the publisher tries another node of the region.
+_MAX_RETRYABLE_ERRORS = 8
+# A partition that was idle for this long starts a new session, well before the node expires the old one.
+_SESSION_IDLE_TIMEOUT = 1800
+_DEFAULT_EVENT_BYTES, _MAX_EVENT_BYTES = 1 << 20, (8 << 20) - (16 << 10)
+
+
+@dataclass(kw_only=True)
+class PublisherConfig:
+    compression: Compression = "lz4"
+    batch_bytes: int = 256 << 10
+    memory_bytes: int = 32 << 20
+    progress_timeout: float = PROGRESS_TIMEOUT
+    regions: int = 0
+    regions_within: float = 30
+    repeat_elsewhere: bool = False
+
+    def __post_init__(self) -> None:
+        if self.compression not in CODECS:
+            raise SettingsError(f"invalid compression {self.compression!r}: expected one of {', '.join(CODECS)}")
+        check_range("batch_bytes", self.batch_bytes, 1, 6 << 20)
+        check_range("memory_bytes", self.memory_bytes, 1, 1 << 40)
+        check_range("progress_timeout", self.progress_timeout, 0.001, float("inf"))
+        check_range("regions", self.regions, 0, 65535)
+        check_range("regions_within", self.regions_within, 0.001, 30)
+
+
+class Sender(Resource):
+    closes_last = True
+
+    def __init__(self, cluster: Cluster, name: str, config: PublisherConfig) -> None:
+        self._cluster, self._name, self._config = cluster, name, config
+        # Guards `outbox` and `is_closed`, which application threads also use.
+        self.lock = threading.Lock()
+        self.outbox = Outbox(name, config.batch_bytes)
+        self.is_closed = False
+        # Size limit of an event. 0 until the stream has been looked up.
+        self.event_limit = 0
+        # Notified when memory is released.
+        self.settled = Signal()
+        self._wakeup = Wakeup()
+        self._stream = proto.Stream()
+        self._region: str | None = None
+        self._has_response = False
+        self._task: asyncio.Task[None] | None = None
+        cluster.add(self)
+
+    def wake(self) -> None:
+        self._wakeup.set()
+
+    async def open(self) -> None:
+        request = proto.GetStreamRequest(stream=await self._cluster.stream(self._name))
+        stream = (await self._cluster.call(request)).stream
+        if not self._task and not self.is_closed:
+            self._stream = stream
+            self.outbox.open(stream.id, stream.settings.partitions)
+            limit = stream.settings.labels.get("kafka.max.message.bytes", "")
+            self.event_limit = min(max(int(limit) if limit.isdecimal() else 0, _DEFAULT_EVENT_BYTES), _MAX_EVENT_BYTES)
+            self._task = self._cluster.io.spawn(self._run())
+
+    async def shutdown(self, timeout: float | None) -> None:
+        with self.lock:
+            self.is_closed = True
+        self.settled.notify()
+        self.wake()
+        if self._task and not (await asyncio.wait([self._task], timeout=timeout))[0]:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+        self._cluster.resources.discard(self)
+        with self.lock:
+            failure = self.outbox.take_failure()
+        if failure:
+            log.error("%s", failure)
+            raise failure
+
+    async def _run(self) -> None:
+        outbox, nodes = self.outbox, self._cluster.nodes
+        tries, lost_since = 0, None
+        try:
+            while outbox.used_bytes or not self.is_closed:
+                if not outbox.used_bytes:
+                    await self._wakeup.wait(1)
+                    outbox.progress_at, tries, lost_since = running_time(), 0, None
+                    continue
+                node, self._has_response = nodes.pick(self._region), False
+                try:
+                    await self._send_to(node)
+                    continue
+                except MeridianError as caught:
+                    error = outbox.last_error = caught
+                with self.lock:
+                    outbox.on_disconnected()
+                if self._has_response:
+                    tries, lost_since = 0, None
+                lost_since = lost_since or running_time()
+                is_lost = error.is_retryable and running_time() - lost_since >= FAILOVER_TIMEOUT
+                if (is_lost or excludes_region(error)) and await self._fail_over(error):
+                    tries, lost_since = 0, None
+                    continue
+                with self.lock:
+                    if error.is_retryable:
+                        nodes.record_failure(node, error)
+                    else:
+                        outbox.fail_pending(error)
+                    self._check_progress()
+                self.settled.notify()
+                if not self._has_response and outbox.used_bytes:
+                    await asyncio.sleep(max(backoff(tries), error.retry_after))
+                    tries += 1
+        except Exception:
+            log.exception("the publisher of stream %s failed", self._name)
+        finally:
+            if not self._cluster.io.is_inherited:
+                with self.lock:
+                    self.is_closed = True
+                    outbox.fail_pending(ClosedError(f"the publisher was closed (last error: {outbox.last_error})"))
+                self.settled.notify()
+
+    def _check_progress(self) -> MeridianError | None:
+        outbox, timeout = self.outbox, self._config.progress_timeout
+        if not outbox.used_bytes or running_time() - outbox.progress_at < timeout:
+            return None
+        error = UnreachableError(f"no acknowledgement for {timeout:g} s (last error: {outbox.last_error})")
+        outbox.fail_pending(error)
+        outbox.progress_at = running_time()
+        return error
+
+    async def _send_to(self, node: Node) -> None:
+        """Publishes through one node until the connection fails or the publisher is closed."""
+        region = await self._cluster.region_of(node)
+        # The publisher stays in the region of the first node that responds.
+        self._region = region if self._region is None else self._region
+        if region != self._region:
+            return
+        # A draining region still tells whether it has stored a batch.
+        await self._check_region(node, proto.StreamRegion.STATE_DRAINING)
+        with closing(await self._cluster.connect(node)) as connection:
+            call = await connection.open(PUBLISH_BATCHES, proto.PublishBatchesResponse)
+            self._wakeup = call.wakeup
+            while self.outbox.used_bytes or not self.is_closed:
+                self._receive(node, call)
+                await self._send(call)
+
+    def _receive(self, node: Node, call: Call[proto.PublishBatchesResponse]) -> None:
+        while (response := call.poll()) is not None:
+            if not self._has_response:
+                self._has_response = True
+                self._cluster.record_success(node)
+            with self.lock:
+                self.outbox.on_response(running_time(), response)
+            self.settled.notify()
+
+    async def _send(self, call: Call[proto.PublishBatchesResponse]) -> None:
+        """Sends the next batch, or waits until there may be one."""
+        outbox, config, now = self.outbox, self._config, running_time()
+        with self.lock:
+            if error := self._check_progress() or outbox.take_exclusion():
+                raise error
+            if outbox.retryable_errors >= _MAX_RETRYABLE_ERRORS and not outbox.attempts and outbox.last_error:
+                raise MeridianError(outbox.last_error.reason, outbox.last_error.message, code=UNAVAILABLE)
+            idle_before = elapsed_time() - _SESSION_IDLE_TIMEOUT
+            for partition in outbox.partitions:
+                if partition.last_used_at < idle_before and not partition.window:
+                    partition.session = None
+            needs_session, is_idle = outbox.needs_session(), not outbox.used_bytes
+            due = None if needs_session or call.is_congested else outbox.next_request(now)
+        if needs_session:
+            producer = await self._cluster.call(proto.InitProducerRequest(tenant=self._stream.name.tenant))
+            outbox.session = Session(
+                producer.id, producer.epoch, outbox.session.generation + 1 if outbox.session else 1
+            )
+        elif due:
+            request, batch = due
+            outbox.partitions[request.partition].last_used_at = elapsed_time()
+            request.stream.CopyFrom(self._stream.name)
+            request.batch = batch.encode(config.compression)
+            if config.regions:
+                request.durability.level, request.durability.regions = proto.Durability.LEVEL_REGIONS, config.regions
+                request.deadline_ms = int(config.regions_within * 1000)
+            call.send(request)
+            # Let heartbeats and other publishers run.
+            await asyncio.sleep(0)
+        elif not (is_idle and self.is_closed):
+            pauses = [each.resume_at - now for each in outbox.partitions if each.resume_at and each.resume_at > now]
+            await call.wakeup.wait(min([1, *pauses]))
+            if is_idle:
+                outbox.progress_at = running_time()
+
+    async def _fail_over(self, cause: MeridianError) -> bool:
+        """Switches to the first other region that is reachable and accepts the stream's events."""
+        for node in list(self._cluster.nodes.all):
+            if self._region is None or node.region == self._region:
+                continue
+            with suppress(MeridianError):
+                topology = await self._cluster.topology(node)
+                draining = [region.name for region in topology.regions if region.state == proto.REGION_STATE_DRAINING]
+                if topology.region not in (self._region, *draining):
+                    await self._check_region(node)
+                    log.warning("the publisher of stream %s fails over to %s: %s", self._name, node.region, cause)
+                    self._region = node.region
+                    with self.lock:
+                        outbox = self.outbox
+                        count = outbox.switch.partitions if outbox.switch else len(outbox.partitions)
+                        outbox.start_switch(Switch(count, cause, self._config.repeat_elsewhere))
+                    self.settled.notify()
+                    return True
+        return False
+
+    async def _check_region(self, node: Node, also_allowed: int | None = None) -> None:
+        """Keeps the events of a restricted stream from being sent to a region that must not store them."""
+        if not self._stream.HasField("shards"):
+            return
+        rows = (await self._cluster.attempt(node, proto.GetStreamRequest(stream=self._stream.name))).stream.regions
+        active = [row.name for row in rows if row.state == proto.StreamRegion.STATE_ACTIVE]
+        if active and node.region not in active + [row.name for row in rows if row.state == also_allowed]:
+            message = f"stream {self._name} is restricted to {', '.join(active)}; add an endpoint in such a region"
+            raise MeridianError(Reason.PLACEMENT_REFUSED, message, details={"allowed_regions": ",".join(active)})

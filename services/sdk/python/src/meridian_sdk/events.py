@@ -1,0 +1,111 @@
+"""The values that publishers and consumers return."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from datetime import datetime, timedelta, timezone
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple
+
+from typing_extensions import TypeVar
+
+from . import _tracing, proto
+from ._clock import elapsed_time
+
+if TYPE_CHECKING:
+    from opentelemetry.context import Context
+
+T = TypeVar("T", default=bytes)
+Headers = Sequence[tuple[str, bytes | None]]
+
+
+class Lane(NamedTuple):
+    """The log that one incarnation of a region writes for one partition. Its offsets are contiguous."""
+
+    stream_id: int
+    region: int
+    incarnation: int
+    partition: int
+
+    def __str__(self) -> str:
+        return f"{self.stream_id}:{self.partition}@r{self.region}.{self.incarnation}"
+
+
+class Ack(NamedTuple):
+    """The position of a stored event."""
+
+    lane: Lane
+    offset: int
+    regions: tuple[str, ...]
+    """The regions that are known to have the event."""
+    missing_regions: int
+    """The number of required regions that did not confirm the event in time. Mirroring continues."""
+
+
+class Gap(NamedTuple):
+    """The offsets from `first` up to, but excluding, `next` are missing from every reachable region."""
+
+    lane: Lane
+    first: int
+    next: int
+    reason: str
+
+    def __str__(self) -> str:
+        return f"events {self.first} to {self.next - 1} of lane {self.lane} are missing: {self.reason}"
+
+
+@dataclass(slots=True)
+class Event(Generic[T]):
+    """A consumed event."""
+
+    lane: Lane
+    offset: int
+    timestamp_ms: int
+    key: bytes | None
+    value: T | None
+    """The payload, or None for a tombstone."""
+    headers: Headers = ()
+    may_be_repeated: bool = False
+    """In a group or queue: whether the event may have been processed before."""
+
+    @property
+    def time(self) -> datetime:
+        """The timestamp, in UTC."""
+        return datetime(1970, 1, 1, tzinfo=timezone.utc) + timedelta(milliseconds=self.timestamp_ms)
+
+    def header(self, name: str) -> bytes | None:
+        """Returns the value of the last header with this name."""
+        return next((value for key, value in reversed(self.headers) if key == name), None)
+
+    def trace_context(self) -> Context:
+        """Returns the publisher's OpenTelemetry context, to use as the parent of a span."""
+        return _tracing.extract(self.headers)
+
+
+@dataclass(slots=True)
+class Job(Event[T]):
+    """An event that is leased to a queue worker."""
+
+    tries: int = 1
+    """The number of this attempt, starting at 1."""
+    is_cancelled: bool = False
+    """Becomes true if the lease is lost or `max_handling` expires. A long handler should then return."""
+    _deadline: float = field(default=0, repr=False, compare=False)
+
+    def extend(self, seconds: float) -> None:
+        """Lets the handler run for this long from now, even beyond `max_handling`."""
+        self._deadline = max(self._deadline, elapsed_time() + seconds)
+
+
+RawEvent = Event[bytes]
+AnyEvent = Event[Any]
+
+
+def lane_of(message: proto.Lane) -> Lane:
+    origin = message.origin
+    return Lane(message.stream_id, origin.region, origin.incarnation, message.partition)
+
+
+def lane_message(lane: Lane) -> proto.Lane:
+    origin = proto.Origin(region=lane.region, incarnation=lane.incarnation)
+    return proto.Lane(stream_id=lane.stream_id, partition=lane.partition, origin=origin)

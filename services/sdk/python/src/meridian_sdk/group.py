@@ -1,0 +1,220 @@
+"""The member of a consumer group."""
+
+from __future__ import annotations
+
+from typing import Any, Generic, Literal
+
+from . import _cursor, proto
+from ._clock import elapsed_time
+from ._cluster import Cluster
+from ._handle import blocking
+from ._member import Assignment
+from ._membership import GroupConfig, Hook, Membership
+from ._reader import AsyncReader, BlockingReader, Progress, ReaderOptions
+from ._runtime import Waiter, call_soon
+from ._subscription import Chunk, Subscription
+from .errors import PartitionsLostError
+from .events import AnyEvent, Event, Lane, T
+from .reasons import Reason
+from .schemas import Schema
+
+
+class GroupOptions(ReaderOptions, total=False):
+    """The keyword arguments of `Client.group_consumer`. Times are in seconds. Hooks run between two events."""
+
+    scope: Literal["region", "global"] | None
+    """Defaults to the scope of the existing group. A new group is regional."""
+    instance: str | None
+    """A name that survives restarts, for static membership."""
+    session_timeout: float
+    """A member that sends no heartbeat for this long loses its partitions. Defaults to 10."""
+    commit_every: float | None
+    """The auto-commit interval. Defaults to 5. With None, only `commit` commits."""
+    max_handling: float
+    """A member that does not ask for the next event for this long loses its partitions. Defaults to 300."""
+    on_assigned: Hook
+    """Receives new partitions, before their events."""
+    on_revoked: Hook
+    """Receives partitions that move to other members when it returns, also on `close`. It may commit."""
+    on_lost: Hook
+    """Receives partitions that other members may already own."""
+
+
+class AsyncGroupConsumer(AsyncReader[T]):
+    """Iterates over the events of this member's partitions. The member joins when the iteration starts.
+
+    An event counts as processed when the loop asks for the next one, so an exception or a `break` leaves the current
+    event uncommitted. `close` commits and leaves the group.
+    """
+
+    def __init__(
+        self, cluster: Cluster, waiter: Waiter, stream: str, schema: Schema[T] | None, group: str, config: GroupConfig
+    ) -> None:
+        super().__init__(cluster, waiter, stream, schema, config)
+        self._config, self._is_automatic = config, config.commit_every is not None
+        self._resource = self._membership = Membership(cluster, stream, group, config, self._changed, self._end)
+        self._member, self._lock = self._membership.member, self._membership.lock
+        self._read_version, self._has_joined = -1, False
+
+    @property
+    def partitions(self) -> list[int]:
+        """The partitions that are assigned to this member."""
+        return sorted(self._member.held.copy())
+
+    async def commit(self, event: Event[Any] | None = None) -> None:
+        """Commits all delivered events, or a lane up to and including one event. Can raise `PartitionsLostError`."""
+        self._check_open()
+        with self._lock:
+            lanes = {lane: at for each in self._member.announced.values() for lane, at in each.lanes.items()}
+            if event is None:
+                for progress in lanes.values():
+                    progress.processed = progress.delivered
+            elif event.lane in lanes and event.offset < lanes[event.lane].delivered:
+                lanes[event.lane].processed = max(lanes[event.lane].processed, event.offset + 1)
+            else:
+                raise PartitionsLostError([event.lane.partition])
+        await self._waiter.run(self._membership.commit())
+
+    def pause(self, *partitions: int) -> None:
+        """Suspends delivery from these partitions, or from all current ones. They stay assigned to this member."""
+        self._set_paused(partitions, True)
+
+    def resume(self, *partitions: int) -> None:
+        """Resumes delivery from these partitions, or from all."""
+        self._set_paused(partitions, False)
+
+    def _set_paused(self, partitions: tuple[int, ...], is_paused: bool) -> None:
+        self._check_open()
+        with self._lock:
+            for number, assignment in self._member.held.items():
+                if (not partitions or number in partitions) and assignment.is_paused != is_paused:
+                    assignment.is_paused = is_paused
+                    self._member.read_version += 1
+        call_soon(self._io.loop, self._changed.notify)
+
+    async def close(self, timeout: float | None = None) -> None:
+        """Commits the processed events, and leaves the group so that other members take over at once."""
+        try:
+            if not self._is_closed and not self._io.is_inherited:
+                with self._lock:
+                    held = list(filter(self._member.is_held, self._member.announced.values()))
+                await self._run_hook(self._config.on_revoked, held)
+        finally:
+            await super().close(timeout)
+
+    def _is_current(self) -> bool:
+        return self._member.read_version == self._read_version and elapsed_time() < self._member.expires_at
+
+    def _take(self) -> Event[T] | None:
+        progress = self._progress
+        if self._is_automatic and not self._is_waiting:
+            progress.processed = progress.delivered
+        self._membership.polled_at = elapsed_time()
+        if not self._events or self._decoder or self._is_stopped or self._io.is_inherited or not self._is_current():
+            return None
+        event = self._events.pop()
+        progress.delivered = event.offset + 1
+        return event
+
+    async def _prepare(self) -> bool:
+        membership, member = self._membership, self._member
+        if self._is_automatic:
+            self._progress.processed = self._progress.delivered
+        membership.polled_at = elapsed_time()
+        if self._is_stopped:
+            return False
+        if self._is_current():
+            return True
+        self._subscribe(None)
+        while await self._rebalance():
+            membership.polled_at = elapsed_time()
+        if failure := membership.failure:
+            # Fencing is permanent. After another error, iterating again rejoins.
+            if failure.reason != Reason.GROUP_MEMBER_FENCED:
+                membership.failure, self._has_joined = None, False
+            raise failure
+        if not self._has_joined:
+            await self._waiter.run(membership.join())
+            self._has_joined = True
+        with self._lock:
+            if any(member.changes()):
+                return False
+            readable = [each for each in member.announced.values() if not each.is_paused]
+            offsets = {lane: at.delivered for each in readable for lane, at in each.lanes.items()}
+            start = proto.SubscribeStart(
+                stream=proto.StreamRef(stream=self._stream),
+                cursor=_cursor.encode(member.stream_id, offsets),
+                credit_bytes=int(self._config.buffer_bytes),
+                only_partitions=[each.partition for each in readable],
+                assigned_stream_partitions=member.stream_partitions,
+            )
+            if readable:
+                self._subscribe(Subscription(self._cluster, start, self._changed, self._config.progress_timeout, False))
+            self._read_version = member.read_version
+        return self._is_current()
+
+    async def _rebalance(self) -> bool:
+        """Announces one change of the assignment, if there is any. An interrupted step is repeated."""
+        member, config = self._member, self._config
+        with self._lock:
+            self._membership.check_session()
+            lost, revoked, assigned = member.changes()
+            if not lost and not revoked:
+                member.announced |= {each.partition: each for each in assigned}
+        if not lost and not revoked:
+            await self._run_hook(config.on_assigned, assigned)
+            return bool(assigned)
+        await self._run_hook(config.on_lost if lost else config.on_revoked, lost or revoked)
+        if not lost:
+            await self._waiter.run(self._membership.try_commit(config.session_timeout), shield=True)
+        with self._lock:
+            member.drop(lost or revoked)
+            for each in lost or revoked:
+                del member.announced[each.partition]
+        call_soon(self._io.loop, self._membership.wake)
+        return True
+
+    async def _run_hook(self, hook: Hook, assignments: list[Assignment]) -> None:
+        if hook and assignments:
+            await self._call_back(hook, sorted(each.partition for each in assignments))
+
+    async def _on_ended(self, subscription: Subscription) -> None:
+        if subscription.error and subscription.error.reason in (Reason.STREAM_NOT_FOUND, Reason.STREAM_RECREATED):
+            # The next heartbeat reports whether the stream was recreated.
+            deadline = elapsed_time() + self._config.session_timeout
+            while self._is_current() and not self._is_stopped and elapsed_time() < deadline:
+                await self._waiter.wait(self._changed.future(), 0.5)
+        if self._is_current() and not self._is_stopped:
+            self._read_version = -1
+            await super()._on_ended(subscription)
+
+    def _progress_of(self, lane: Lane) -> Progress:
+        with self._lock:
+            return self._member.announced[lane.partition].lanes.setdefault(lane, Progress())
+
+    def _select(self, chunk: Chunk, events: list[AnyEvent]) -> list[AnyEvent]:
+        assignment = self._member.announced[chunk.lane.partition]
+        is_repeat = chunk.hlc < assignment.repeated_before_hlc or chunk.lane.region == assignment.repeated_region
+        if (end := chunk.next if is_repeat else self._member.redelivered_before.get(chunk.lane, 0)) > chunk.first:
+            for event in events:
+                event.may_be_repeated = event.offset < end
+        return events
+
+
+class GroupConsumer(BlockingReader["AsyncGroupConsumer[T]", T], Generic[T]):
+    """The blocking form of `AsyncGroupConsumer`."""
+
+    commit = blocking(AsyncGroupConsumer[Any].commit)
+
+    @property
+    def partitions(self) -> list[int]:
+        """The partitions that are assigned to this member."""
+        return self._inner.partitions
+
+    def pause(self, *partitions: int) -> None:
+        """Suspends delivery from these partitions, or from all current ones. They stay assigned to this member."""
+        self._inner.pause(*partitions)
+
+    def resume(self, *partitions: int) -> None:
+        """Resumes delivery from these partitions, or from all."""
+        self._inner.resume(*partitions)

@@ -1,0 +1,280 @@
+"""The publisher and the delivery of each event."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from collections.abc import Callable, Generator, Iterable, Mapping
+from functools import partial
+from typing import Any, Generic, TypedDict
+
+from typing_extensions import TypeVar, Unpack
+
+from . import _tracing
+from ._cluster import Cluster
+from ._compression import Compression
+from ._handle import AsyncHandle, BlockingHandle, blocking
+from ._partition import Batch
+from ._registry import Encoder
+from ._runtime import IoThread, Waiter, call_soon, drive
+from ._sender import PublisherConfig, Sender
+from .errors import ClosedError, MeridianError, PublishError
+from .events import Ack, Headers
+from .reasons import Reason
+from .schemas import Schema
+
+Data = bytes | bytearray | memoryview | str
+V = TypeVar("V", default=Data)
+HeaderInput = Mapping[str, Data | None] | Iterable[tuple[str, Data | None]]
+_MAX_HEADERS = 1024
+
+
+class PublisherOptions(TypedDict, total=False):
+    """The keyword arguments of `Client.publisher`. Times are in seconds."""
+
+    compression: Compression
+    """Defaults to lz4."""
+    batch_bytes: int
+    """The maximum size of a batch before compression. Defaults to 256 KiB."""
+    memory_bytes: int
+    """`send` waits while this many bytes are unacknowledged. Defaults to 32 MiB."""
+    progress_timeout: float
+    """Fails all pending events if no acknowledgement arrives for this long. Defaults to 120."""
+    regions: int
+    """The number of regions that must store an event before it is acknowledged."""
+    regions_within: float
+    """How long to wait for those regions before acknowledging with `Ack.missing_regions`. At most 30, the default."""
+    repeat_elsewhere: bool
+    """After a region failover, resends unacknowledged events instead of failing them. This can create duplicates."""
+
+
+class EventOptions(TypedDict, total=False):
+    """The keyword arguments of `publish`."""
+
+    key: Data | None
+    headers: HeaderInput
+    timestamp_ms: int | None
+    partition: int | None
+
+
+class Delivery:
+    """The outcome of a sent event. Await it, or call `result`. A timeout or cancellation does not recall the event."""
+
+    __slots__ = ("_batch", "_index", "_io")
+
+    def __init__(self, io: IoThread, place: tuple[Batch, int]) -> None:
+        self._io = io
+        self._batch, self._index = place
+
+    def _locate(self) -> tuple[Batch, int]:
+        batch, index = self._batch, self._index
+        while isinstance(batch.outcome, list):
+            batch, index = batch.outcome[index]
+        return batch, index
+
+    def done(self) -> bool:
+        """Whether the event was acknowledged or has failed."""
+        return self._batch.outcome is not None and isinstance(self._locate()[0].outcome, (Ack, PublishError))
+
+    def result(self, timeout: float | None = None) -> Ack:
+        """Blocks until the event is stored. Raises `PublishError` if it fails, and `TimeoutError` after the timeout."""
+        if type(first := self._batch.outcome) is Ack:
+            return tuple.__new__(Ack, (first[0], first[1] + self._index, first[2], first[3]))
+        return drive(self._wait(Waiter(self._io, is_blocking=True), timeout))
+
+    def __await__(self) -> Generator[Any, None, Ack]:
+        return self._wait(Waiter(self._io, is_blocking=False), None).__await__()
+
+    async def _wait(self, waiter: Waiter, timeout: float | None) -> Ack:
+        while True:
+            batch, index = self._locate()
+            if isinstance(outcome := batch.outcome, Ack):
+                return Ack(outcome.lane, outcome.offset + index, outcome.regions, outcome.missing_regions)
+            if isinstance(outcome, PublishError):
+                batch.reported.add(index)
+                raise PublishError(outcome, outcome.may_be_stored)
+            if not await waiter.wait(batch.settled, timeout):
+                raise TimeoutError(f"the event was not acknowledged within {timeout} s, and is still being published")
+
+    def add_done_callback(self, callback: Callable[[Delivery], object]) -> None:
+        """Calls a function with this delivery when it is done: on the caller's event loop, or else in a thread."""
+        self._io.check_process()
+        try:
+            dispatch: Callable[[Any], object] = partial(call_soon, asyncio.get_running_loop())
+        except RuntimeError:
+            dispatch = self._io.callbacks.put
+
+        def on_settled(_: object = None) -> None:
+            if self.done():
+                dispatch(partial(callback, self))
+            else:
+                self._locate()[0].settled.add_done_callback(on_settled)
+
+        on_settled()
+
+
+def _to_bytes(name: str, data: object) -> bytes | None:
+    if isinstance(data, str):
+        return data.encode()
+    if isinstance(data, bytes | bytearray | memoryview):
+        return bytes(data)
+    if data is not None:
+        raise TypeError(f"invalid {name}: expected bytes, str or None, got {type(data).__name__}; encode it first")
+    return None
+
+
+def _to_headers(headers: HeaderInput) -> Headers:
+    pairs = list(headers.items() if isinstance(headers, Mapping) else headers)
+    if not all(isinstance(pair, tuple | list) and len(pair) == 2 and isinstance(pair[0], str) for pair in pairs):
+        raise TypeError("invalid headers: expected a dict or (name, value) pairs, with str names")
+    return [(name, _to_bytes(f"value of header {name}", value)) for name, value in pairs]
+
+
+def _invalid(reason: str, message: str) -> PublishError:
+    return PublishError(MeridianError(reason, message))
+
+
+class AsyncPublisher(AsyncHandle, Generic[V]):
+    """Publishes to one stream. Each event is stored once, and the events of a partition keep their order.
+
+    `close` waits for all events, and raises `PublishError` as `flush` does.
+    """
+
+    def __init__(
+        self, cluster: Cluster, waiter: Waiter, stream: str, schema: Schema[V] | None, config: PublisherConfig
+    ) -> None:
+        self._waiter, self._io, self._memory_bytes = waiter, cluster.io, config.memory_bytes
+        self._encoder = Encoder(cluster, stream, schema) if schema else None
+        self._resource = self._sender = Sender(cluster, stream, config)
+
+    async def _open(self) -> None:
+        if self._sender.is_closed:
+            raise ClosedError("the publisher is closed; create a new publisher")
+        if not self._sender.event_limit:
+            if self._encoder:
+                await self._waiter.run(self._encoder.open())
+            await self._waiter.run(self._sender.open())
+
+    async def _wait_for_memory(self) -> None:
+        self._io.check_process()
+        settled = self._sender.settled.future()
+        await self._open()
+        if self._sender.outbox.used_bytes >= self._memory_bytes:
+            await self._waiter.wait(settled)
+
+    def _try_send(
+        self, value: Any, key: Any, headers: Any, timestamp_ms: int | None, partition: int | None
+    ) -> Delivery | None:
+        """Queues an event, unless the caller must wait first."""
+        sender = self._sender
+        outbox = sender.outbox
+        if outbox.used_bytes >= self._memory_bytes or not sender.event_limit or self._io.is_inherited:
+            return None
+        if self._encoder and value is not None:
+            value = self._encoder.encode(value)
+        elif type(value) is not bytes:
+            value = _to_bytes("value", value)
+        if key is not None and type(key) is not bytes:
+            key = _to_bytes("key", key)
+        size = (len(value) if value else 0) + (len(key) if key else 0)
+        if headers:
+            headers = _to_headers(headers)
+        if _tracing.MODULE in sys.modules:
+            headers = _tracing.inject(headers or ())
+        # A node would reject the whole batch of an event that exceeds a limit.
+        if headers:
+            size += sum(len(name.encode()) + len(content or b"") for name, content in headers)
+            if len(headers) > _MAX_HEADERS:
+                raise _invalid(Reason.INVALID_ARGUMENT, f"the event has more than {_MAX_HEADERS} headers")
+        if size > sender.event_limit:
+            raise _invalid(Reason.EVENT_TOO_LARGE, f"the event is {size} bytes; the limit is {sender.event_limit}")
+        if timestamp_ms is None:
+            timestamp_ms = time.time_ns() // 1_000_000
+        elif not isinstance(timestamp_ms, int) or not 0 <= timestamp_ms < 1 << 48:
+            raise _invalid(Reason.INVALID_ARGUMENT, f"invalid timestamp_ms {timestamp_ms!r}: expected Unix time as int")
+        with sender.lock:
+            if sender.is_closed:
+                return None
+            if partition is not None and not (isinstance(partition, int) and 0 <= partition < len(outbox.partitions)):
+                message = f"invalid partition {partition!r}: expected 0 to {len(outbox.partitions) - 1}"
+                raise _invalid(Reason.NO_SUCH_PARTITION, message)
+            place = outbox.add(key, value, headers, timestamp_ms, size, partition)
+        if outbox.has_new_work:
+            outbox.has_new_work = False
+            self._io.loop.call_soon_threadsafe(sender.wake)
+        return Delivery(self._io, place)
+
+    async def send(
+        self,
+        value: V | None,
+        *,
+        key: Data | None = None,
+        headers: HeaderInput = (),
+        timestamp_ms: int | None = None,
+        partition: int | None = None,
+    ) -> Delivery:
+        """Queues an event, and waits only if the buffer is full. A str is sent as UTF-8, and None is a tombstone."""
+        while not (delivery := self._try_send(value, key, headers, timestamp_ms, partition)):
+            await self._wait_for_memory()
+        return delivery
+
+    async def publish(self, value: V | None, **options: Unpack[EventOptions]) -> Ack:
+        """Sends an event and waits until it is stored. For high throughput, use `send`."""
+        return await (await self.send(value, **options))._wait(self._waiter, None)
+
+    async def flush(self, timeout: float | None = None) -> None:
+        """Waits for the events sent so far. Raises `PublishError` for failures that no `Delivery` has raised."""
+        self._io.check_process()
+        deadline = time.monotonic() + (timeout or 0)
+        with self._sender.lock:
+            batches = self._sender.outbox.pending()
+        while batches:
+            left = None if timeout is None else deadline - time.monotonic()
+            if not await self._waiter.wait((batch := batches.pop()).settled, left):
+                raise TimeoutError(f"events were not acknowledged within {timeout} s, and are still being published")
+            if isinstance(batch.outcome, list):
+                batches += {moved for moved, _ in batch.outcome}
+        # The I/O thread holds the lock until it has dispatched the callbacks of a batch.
+        with self._sender.lock:
+            callbacks_done = self._io.callbacks_done()
+        await self._waiter.wait(callbacks_done)
+        if not self._waiter.is_blocking:
+            await asyncio.sleep(0)
+        with self._sender.lock:
+            if failure := self._sender.outbox.take_failure():
+                raise failure
+
+    async def close(self, timeout: float | None = None) -> None:
+        """Flushes and stops. Events that are still pending after `timeout` seconds fail."""
+        try:
+            if timeout is None and not self._io.is_inherited:
+                await self.flush()
+        except PublishError:
+            await super().close()
+            raise
+        await super().close(timeout)
+
+
+class Publisher(BlockingHandle["AsyncPublisher[V]"], Generic[V]):
+    """The blocking form of `AsyncPublisher`. Threads can share it."""
+
+    def send(
+        self,
+        value: V | None,
+        *,
+        key: Data | None = None,
+        headers: HeaderInput = (),
+        timestamp_ms: int | None = None,
+        partition: int | None = None,
+    ) -> Delivery:
+        """Queues an event, and blocks only if the buffer is full. A str is sent as UTF-8, and None is a tombstone."""
+        while not (delivery := self._inner._try_send(value, key, headers, timestamp_ms, partition)):
+            drive(self._inner._wait_for_memory())
+        return delivery
+
+    def publish(self, value: V | None, **options: Unpack[EventOptions]) -> Ack:
+        """Sends an event and blocks until it is stored. For high throughput, use `send`."""
+        return drive(self._inner.publish(value, **options))
+
+    flush = blocking(AsyncPublisher[Any].flush)

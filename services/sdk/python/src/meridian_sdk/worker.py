@@ -1,0 +1,155 @@
+"""The queue worker, which runs the application's handler for each leased event."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
+from typing import Any, Generic, TypedDict
+
+from . import _tracing, proto
+from ._cluster import Cluster
+from ._handle import AsyncHandle, BlockingHandle
+from ._leases import Leases, WorkerConfig, untried
+from ._registry import Decoder
+from ._runtime import GRACE_PERIOD, Waiter, call_soon, drive, log
+from .errors import DecodeError
+from .events import Job, T
+from .schemas import Schema
+
+_MAX_RETRY_DELAY = 900
+_Handler = Callable[[Job[Any]], object]
+_Started = tuple["Future[proto.Settlement]", Callable[[], object]]
+
+
+class WorkerOptions(TypedDict, total=False):
+    """The keyword arguments of `Client.queue_worker`. Times are in seconds."""
+
+    concurrency: int
+    """The maximum number of handlers that run at a time. Defaults to 10."""
+    max_handling: float
+    """The time limit for one event. The worker extends the lease until then. Defaults to 300."""
+    lease: float | None
+    """How long the events of a crashed worker wait until they are redelivered. Defaults to the queue's setting."""
+    name: str | None
+    """Shows operators who holds a lease. Defaults to the hostname."""
+
+
+class Retry(Exception):
+    """A handler raises this to retry its event, after `after` seconds (at most 900) or the queue's backoff."""
+
+    def __init__(self, reason: str = "retry requested", after: float | None = None) -> None:
+        super().__init__(reason)
+        self.delay_ms = None if after is None else int(min(max(after, 0), _MAX_RETRY_DELAY) * 1000)
+
+
+class Reject(Exception):
+    """A handler raises this to move its event to the dead-letter queue without retries."""
+
+
+def _outcome_of(job: Job[Any], error: BaseException) -> proto.Settlement:
+    text = str(error) if isinstance(error, Retry | Reject | DecodeError) else repr(error)
+    reason = text.encode(errors="replace")[:1000].decode(errors="ignore")
+    if isinstance(error, Reject | DecodeError):
+        return proto.Settlement(reject=reason or "rejected")
+    if not isinstance(error, Retry | asyncio.CancelledError):
+        log.error("attempt %d at offset %d of lane %s failed", job.tries, job.offset, job.lane, exc_info=error)
+    return proto.Settlement(give_back=proto.GiveBack(reason=reason, delay_ms=getattr(error, "delay_ms", None)))
+
+
+class AsyncQueueWorker(AsyncHandle, Generic[T]):
+    """Processes the events of a work queue, and extends their leases while handlers run."""
+
+    def __init__(
+        self, cluster: Cluster, waiter: Waiter, stream: str, schema: Schema[T] | None, queue: str, config: WorkerConfig
+    ) -> None:
+        self._waiter, self._config = waiter, config
+        self._decoder = Decoder(cluster, waiter, stream, schema) if schema else None
+        self._resource = self._leases = Leases(cluster, stream, queue, config)
+        self._tasks: set[asyncio.Task[proto.Settlement]] = set()
+
+    def stop(self) -> None:
+        """Makes `run` return once the running handlers have finished. Any thread or signal handler can call it."""
+        self._leases.is_stopping = True
+        if not self._waiter.io.is_inherited:
+            call_soon(self._waiter.io.loop, self._leases.stop)
+
+    async def run(self, handler: Callable[[Job[T]], Awaitable[object]]) -> None:
+        """Runs the handler in a task for each event, until `stop`. Creates the queue if it does not exist.
+
+        If the handler returns, the event is acknowledged. If it raises, the event is retried: see `Retry` and `Reject`.
+        After a cancellation or Ctrl-C, running handlers have 10 s to finish.
+        """
+        await self._run(handler, partial(self._start_task, asyncio.get_running_loop(), handler))
+
+    async def _run(self, handler: _Handler, launch: Callable[[Job[Any]], _Started]) -> None:
+        if not callable(handler):
+            raise TypeError(f"invalid handler: expected a function, got {type(handler).__name__}")
+        running = self._waiter.submit(self._leases.run(launch))
+        try:
+            await self._waiter.wait(running)
+        except (KeyboardInterrupt, SystemExit, asyncio.CancelledError):
+            self.stop()
+            await self.close(GRACE_PERIOD)
+            raise
+        running.result()
+
+    async def _handle(self, handler: _Handler, job: Job[Any]) -> proto.Settlement:
+        try:
+            if self._decoder:
+                job.value = await self._decoder.decode(job)
+            with _tracing.attach(job.headers):
+                await self._call_back(handler, job)
+        except BaseException as error:
+            if isinstance(error, KeyboardInterrupt | SystemExit) and not self._waiter.is_blocking:
+                raise
+            return _outcome_of(job, error)
+        return proto.Settlement(done=True)
+
+    def _start_task(self, loop: asyncio.AbstractEventLoop, handler: _Handler, job: Job[Any]) -> _Started:
+        outcome: Future[proto.Settlement] = Future()
+        tasks: list[asyncio.Task[proto.Settlement]] = []
+
+        def start() -> None:
+            tasks.append(loop.create_task(self._handle(handler, job)))
+            self._tasks.add(tasks[0])
+            tasks[0].add_done_callback(finish)
+
+        def finish(task: asyncio.Task[proto.Settlement]) -> None:
+            self._tasks.discard(task)
+            outcome.set_result(untried() if task.cancelled() or task.exception() else task.result())
+
+        if not call_soon(loop, start):
+            self.stop()
+            outcome.set_result(untried())
+        return outcome, partial(call_soon, loop, lambda: tasks[0].cancel())
+
+    def _start_thread(self, threads: ThreadPoolExecutor, handler: _Handler, job: Job[Any]) -> _Started:
+        try:
+            outcome = threads.submit(drive, self._handle(handler, job))
+        except RuntimeError:
+            # The interpreter is exiting.
+            self.stop()
+            outcome = Future()
+            outcome.set_result(untried())
+        return outcome, lambda: None
+
+
+class QueueWorker(BlockingHandle["AsyncQueueWorker[T]"], Generic[T]):
+    """The blocking form of `AsyncQueueWorker`."""
+
+    def stop(self) -> None:
+        """Makes `run` return once the running handlers have finished. Any thread or signal handler can call it."""
+        self._inner.stop()
+
+    def run(self, handler: Callable[[Job[T]], object]) -> None:
+        """Like `AsyncQueueWorker.run`, but runs the handler in a pool of `concurrency` threads."""
+        if inspect.iscoroutinefunction(handler):
+            raise TypeError("the blocking Client cannot run an async handler; use AsyncClient")
+        threads = ThreadPoolExecutor(int(self._inner._config.concurrency), "meridian-handler")
+        try:
+            drive(self._inner._run(handler, partial(self._inner._start_thread, threads, handler)))
+        finally:
+            threads.shutdown(wait=False)

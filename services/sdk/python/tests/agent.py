@@ -1,0 +1,158 @@
+"""The conformance agent: drives the client from JSON lines. See services/sdk/conformance/README.md."""
+
+import asyncio
+import itertools
+import json
+import logging
+import os
+import sys
+import threading
+from datetime import datetime, timezone
+from functools import partial
+
+from meridian_sdk import AsyncClient, PublishError, Reject
+
+
+def from_hex(text):
+    return None if text is None else bytes.fromhex(text)
+
+
+def to_hex(data):
+    return None if data is None else data.hex()
+
+
+def position(place):
+    return {"region": place.lane.region, "partition": place.lane.partition, "offset": str(place.offset)}
+
+
+def failure(error):
+    return {"reason": getattr(error, "reason", ""), "message": str(error) or repr(error)}
+
+
+class Actor:
+    """A publisher, consumer, group member or worker, with its own client."""
+
+    def __init__(self, command):
+        self.command, self.stream = command, command["stream"]
+        self.sends, self.deliveries, self.numbers = asyncio.Queue(), {}, itertools.count()
+        self.is_closing, self.stop = False, lambda: None
+        self.task = asyncio.create_task(self.run())
+
+    def report(self, op, **fields):
+        print(json.dumps({"op": op, "id": self.command["id"], **fields}), flush=True)
+
+    def options(self, *names):
+        return {name: self.command[name] for name in names if self.command.get(name) is not None}
+
+    def receive(self, command):
+        if command["op"] == "send":
+            self.sends.put_nowait(command)
+        elif command["op"] == "close":
+            self.is_closing = True
+            self.stop()
+        elif (outcome := self.deliveries.pop(command["n"], None)) and not outcome.done():
+            outcome.set_result(command["outcome"])
+
+    def on_close(self, stop):
+        self.stop = stop
+        if self.is_closing:
+            stop()
+
+    async def run(self):
+        try:
+            endpoints = list(itertools.chain(*self.command["endpoints"]))
+            async with AsyncClient(endpoints, **self.options("ca_file", "api_key_file")) as client:
+                await getattr(self, self.command["op"])(client)
+        except Exception as error:
+            self.report("closed", **failure(error))
+        else:
+            self.report("closed")
+
+    def report_event(self, event, **fields):
+        headers = [[name, to_hex(value)] for name, value in event.headers]
+        content = {"key": to_hex(event.key), "value": to_hex(event.value), "headers": headers}
+        self.report("event", **position(event), **content, time_ms=event.timestamp_ms, **fields)
+
+    def report_gap(self, _):
+        self.report("gap")
+
+    def report_outcome(self, n, get_ack):
+        try:
+            self.report("ack", n=n, **position(get_ack()))
+        except PublishError as error:
+            self.report("nack", n=n, may_be_stored=error.may_be_stored, **failure(error))
+
+    async def deliver(self, event, **fields):
+        self.deliveries[n := next(self.numbers)] = outcome = asyncio.get_running_loop().create_future()
+        self.report_event(event, n=n, **fields)
+        return await outcome
+
+    async def publisher(self, client):
+        options = self.options("compression", "repeat_elsewhere", "regions")
+        async with client.publisher(self.stream, **options) as publisher:
+            self.report("ready")
+            self.on_close(partial(self.sends.put_nowait, None))
+            while send := await self.sends.get():
+                try:
+                    delivery = await publisher.send(
+                        from_hex(send["value"]),
+                        key=from_hex(send["key"]),
+                        headers=[(name, from_hex(value)) for name, value in send["headers"]],
+                        timestamp_ms=send.get("time_ms"),
+                        partition=send.get("partition"),
+                    )
+                except PublishError as error:
+                    self.report("nack", n=send["n"], may_be_stored=error.may_be_stored, **failure(error))
+                else:
+                    delivery.add_done_callback(lambda done, n=send["n"]: self.report_outcome(n, done.result))
+
+    async def consumer(self, client):
+        options = self.options("cursor", "until_caught_up")
+        if self.command["from"] == "time":
+            options["start"] = datetime.fromtimestamp(self.command["time_ms"] / 1000, timezone.utc)
+        elif self.command["from"] == "end":
+            options["start"] = "latest"
+        consumer = client.consumer(self.stream, on_gap=self.report_gap, **options)
+        self.on_close(consumer.stop)
+        async for event in consumer:
+            self.report_event(event, cursor=consumer.cursor)
+
+    async def group(self, client):
+        options = {"scope": "global"} if self.command.get("global") else {}
+        if session_ms := self.command.get("session_ms"):
+            options["session_timeout"] = session_ms / 1000
+        member = client.group_consumer(self.stream, self.command["group"], on_gap=self.report_gap, **options)
+        self.on_close(member.stop)
+        async for event in member:
+            await self.deliver(event, may_be_repeated=event.may_be_repeated)
+
+    async def worker(self, client):
+        async def handle(job):
+            outcome = await self.deliver(job, tries=job.tries)
+            if outcome != "ok":
+                raise (Reject if outcome == "reject" else RuntimeError)("the driver failed the event")
+
+        worker = client.queue_worker(self.stream, self.command["group"], **self.options("concurrency"))
+        self.on_close(worker.stop)
+        await worker.run(handle)
+
+
+async def main():
+    loop, lines, actors = asyncio.get_running_loop(), asyncio.Queue(), {}
+
+    def read_commands():
+        for line in sys.stdin.buffer:
+            loop.call_soon_threadsafe(lines.put_nowait, line)
+        os._exit(0)
+
+    threading.Thread(target=read_commands, daemon=True).start()
+    while command := json.loads(await lines.get()):
+        if "stream" in command:
+            actors[command["id"]] = Actor(command)
+        else:
+            actors[command["id"]].receive(command)
+
+
+if __name__ == "__main__":
+    logging.basicConfig(format="%(created).3f %(levelname)s %(message)s")
+    asyncio.run(main())

@@ -3,7 +3,7 @@ import { defineConfig } from 'eslint/config';
 import ts from 'typescript-eslint';
 
 export default defineConfig(
-  { ignores: ['dist', 'src/gen'] },
+  { ignores: ['dist', 'src/gen', 'test/gen'] },
   js.configs.recommended,
   { languageOptions: { globals: { Buffer: false, console: false, performance: false, process: false, URL: false } } },
   {

@@ -16,7 +16,7 @@ from .processes import Process, output_of
 SDK = Path(__file__).resolve().parents[2]
 CLIENTS = ("rust", "go", "python", "typescript", "java")
 BUILD_TIMEOUT = 3600
-STEP_TIMEOUT = 60
+STEP_TIMEOUT = int(os.environ.get("MERIDIAN_STEP_TIMEOUT", "60"))
 POLL_INTERVAL = 0.05
 
 

@@ -20,7 +20,7 @@ class DeliveryScenario:
     def outcome_of(self, event: Event) -> str:
         if event.number in self.spec.get("rejects", []):
             return "reject"
-        return "retry" if event.tries <= self.spec.get("fails", {}).get(str(event.number), 0) else "ok"
+        return "retry" if 0 < event.tries <= self.spec.get("fails", {}).get(str(event.number), 0) else "ok"
 
     async def run(self, client: Client, agent: Agent) -> None:
         await self.cluster.create_stream(self.stream, self.spec["partitions"])
@@ -85,5 +85,7 @@ class DeliveryScenario:
             check_group(history.actions, may_repeat=expect.get("repeats", True))
             return
         check_queue(history.actions, stopped=history.stopped, is_ordered=self.spec["queue"].get("ordered_by_key"))
-        found = sorted(event.number for event in await self.cluster.read(dead_letters))
+        # The first dead letter creates the stream.
+        exists = dead_letters in await self.cluster.cli("stream", "list")
+        found = sorted(event.number for event in await self.cluster.read(dead_letters)) if exists else []
         require(found == dead, f"the dead letters are {found}, not {dead}")

@@ -1,5 +1,6 @@
 // Reads a stream through a subscription, and resumes it on another node after a failure.
 
+import { isDate } from 'node:util/types';
 import { hasReason, inRange, type Logger, MeridianError, settingsError } from '../errors.js';
 import { type ConsumedEvent, formatLane, type Lane, laneOf } from '../event.js';
 import { Position } from '../format/position.js';
@@ -41,15 +42,17 @@ export interface ReadOptions<V> extends SchemaOptions<V>, CallOptions {
   retryTimeoutMs?: number | undefined;
 }
 
+const hasCursor = (from: unknown): from is { cursor: string | undefined } => 'cursor' in Object(from);
+
 /** Converts a start position to the `from` field of a request. */
 export function startOf(from: Start = 'start') {
   if (from === 'end') return { case: 'latest', value: {} } as const;
   if (from === 'start') return { case: 'earliest', value: {} } as const;
-  if (typeof from === 'object' && 'cursor' in from) {
+  if (hasCursor(from)) {
     if (!from.cursor) return { case: 'earliest', value: {} } as const;
     return { case: 'cursor', value: Position.decode(from.cursor).encode() } as const;
   }
-  const time = typeof from === 'object' ? Number(from) : NaN;
+  const time = isDate(from) ? from.getTime() : NaN;
   if (Number.isInteger(time)) return { case: 'timeMs', value: BigInt(Math.max(time, 0)) } as const;
   throw settingsError(`invalid start position ${String(from)}: expected 'start', 'end', a Date or { cursor }`);
 }

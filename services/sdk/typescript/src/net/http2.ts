@@ -4,7 +4,7 @@ import http2 from 'node:http2';
 import { basename } from 'node:path';
 import type { DescMethod } from '@bufbuild/protobuf';
 import type { Credentials } from '../config/credentials.js';
-import { closedError, type MeridianError, protocolError, unreachable } from '../errors.js';
+import { closedError, MeridianError, protocolError, unreachable } from '../errors.js';
 import { Timer } from '../time.js';
 import { errorOfConnection, errorOfStatus } from './status.js';
 import type { CallListener, RawCall, Transport } from './transport.js';
@@ -68,6 +68,11 @@ class Connection {
       if (session.destroyed) return;
       session.setLocalWindowSize(WINDOW_BYTES);
       this.#watch();
+    });
+    // A node answers plaintext on a TLS port with this code.
+    session.on('goaway', (code) => {
+      if (code !== http2.constants.NGHTTP2_INADEQUATE_SECURITY) return;
+      this.destroy(new MeridianError('UNTRUSTED', `${endpoint} requires TLS; use https://`, { retryable: true }));
     });
     session.on('error', (error: Error) => this.destroy(errorOfConnection(endpoint, error)));
     session.on('close', () => this.destroy(unreachable(`${endpoint} closed the connection`)));

@@ -53,8 +53,6 @@ const TLS_REMEDIES: [RegExp, string][] = [
   [/WRONG_VERSION_NUMBER|PACKET_LENGTH_TOO_LONG/, 'this port does not use TLS, so use http://'],
   [/UNABLE_TO_(VERIFY|GET)|SELF_SIGNED/, 'if the cluster has a private CA, set caFile or MERIDIAN_TLS_CA'],
   [/CERT|^ERR_SSL_/, 'fix the certificate, or use a hostname that the certificate lists'],
-  // A node answers plaintext on a TLS port with the HTTP/2 error INADEQUATE_SECURITY.
-  [/^ERR_HTTP2_SESSION_ERROR .* code 12$/, 'this port requires TLS, so use https://'],
   [/^ERR_HTTP2_ERROR Protocol error/, 'use the scheme and port of a client listener (7401 by default)'],
 ];
 

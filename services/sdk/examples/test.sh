@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Runs the examples against a node started from $MERIDIAN_BIN.
-# `test.sh lint` only lints the Go example and needs no binary. infra/lint-scripts.sh lints the Python example.
-# Needs: Python 3.9 and Go, whose packages it installs into $MERIDIAN_BUILD.
+# Runs the examples against a cluster started from $MERIDIAN_BIN.
+# `test.sh lint` only compiles the C examples and lints the Go example, and needs no binary. infra/lint-scripts.sh lints the Python example.
+# Needs: Python 3.9 and Go, whose packages it installs into $MERIDIAN_BUILD, and a C compiler. Installs librdkafka with apt-get.
 set -euo pipefail
 cd "$(dirname "$0")"
 : "${MERIDIAN_BUILD:?run this by make}"
@@ -35,6 +35,16 @@ else
     chmod +x "$venv/bin/protoc"
     go/stubs.sh
 fi
+
+c_programs=$MERIDIAN_BUILD/examples-c
+if pkg-config --exists rdkafka 2>/dev/null ||
+    ../../../infra/package/tools.sh pkg-config=pkg-config /usr/include/librdkafka/rdkafka.h=librdkafka-dev; then
+    c/build.sh "$c_programs"
+else
+    c_programs=''
+    echo 'SKIPPED: examples in C: cannot install librdkafka'
+fi
+
 if [[ "${1:-}" == lint ]]; then
     [[ -z "$go_skip_reason" ]] || skip Go "$go_skip_reason"
     (cd go && ../../../../infra/lint-go.sh)
@@ -45,27 +55,29 @@ python/stubs.sh "$python"
 [[ -n "$go_skip_reason" ]] || (cd go && go build -o "$venv/bin/orders-go" .)
 
 tmp_dir=$(mktemp -d)
-node=''
-trap 'stop_node; rm -rf "$tmp_dir"' EXIT
-stop_node() {
-    [[ -z "$node" ]] || { kill "$node" 2>/dev/null || true; wait "$node" || true; }
-    node=''
+cluster=''
+trap 'stop_cluster; rm -rf "$tmp_dir"' EXIT
+stop_cluster() {
+    [[ -z "$cluster" ]] || { kill "$cluster" 2>/dev/null || true; wait "$cluster" || true; }
+    cluster=''
 }
 
-# Starts a node in its own directory and sets $address.
-start_node() {
-    # Empty the log first, or the loop below can match the previous node's line.
+# Starts two regions in their own directory. Sets $address to the node in us, and $kafka_us and $kafka_eu to the Kafka listeners.
+start_cluster() {
+    # Empty the log first, or the loop below can match the previous cluster's line.
     : >"$tmp_dir/log"
-    "${MERIDIAN_BIN:?}" dev --regions us --data "$tmp_dir/$1" "${@:2}" >"$tmp_dir/log" 2>&1 &
-    node=$!
+    "${MERIDIAN_BIN:?}" dev --kafka --regions us,eu --data "$tmp_dir/$1" "${@:2}" >"$tmp_dir/log" 2>&1 &
+    cluster=$!
     until grep -q '^cluster: ' "$tmp_dir/log"; do
-        kill -0 $node 2>/dev/null || { cat "$tmp_dir/log" >&2; exit 1; }
+        kill -0 $cluster 2>/dev/null || { cat "$tmp_dir/log" >&2; exit 1; }
         sleep 0.1
     done
     export MERIDIAN_CLUSTER=$tmp_dir/$1/cluster.json
     address=$("$python" -c 'import json, sys; print(json.load(open(sys.argv[1]))["regions"][0]["nodes"][0]["endpoint"])' \
         "$MERIDIAN_CLUSTER")
     address=${address#*://}
+    kafka_us=$(sed -n 's/^Kafka in us: //p' "$tmp_dir/log")
+    kafka_eu=$(sed -n 's/^Kafka in eu: //p' "$tmp_dir/log")
 }
 
 # Runs an example twice: the second run resumes from the cursor of the first and must read only the new events.
@@ -79,7 +91,7 @@ check() {
         cursor=$(sed -n 's/^cursor: //p' "$tmp_dir/out")
     done
     # The CLI and the examples accept each other's cursors.
-    "$MERIDIAN_BIN" consume "$stream" --from "$cursor" --until-caught-up --print-cursor >"$tmp_dir/rest" 2>"$tmp_dir/cursor"
+    "$MERIDIAN_BIN" consume "$stream" --region us --from "$cursor" --until-caught-up --print-cursor >"$tmp_dir/rest" 2>"$tmp_dir/cursor"
     [[ ! -s "$tmp_dir/rest" ]] || { echo "examples: found events after the cursor of the $language example" >&2; exit 1; }
     "$@" "$address" "$(tail -n 1 "$tmp_dir/cursor")" >/dev/null
 }
@@ -101,16 +113,55 @@ check_groups_and_queues() {
     grep -q '^retrying ' "$tmp_dir/out" || { echo 'examples: worker.py retried no event' >&2; exit 1; }
 }
 
-# Runs all examples against the current node. Called first in plaintext, then with TLS and an API key.
+# Runs the C consumer in us until it has read one event for each argument, and checks that the arguments are those events.
+check_c_reads() {
+    timeout 60 "$c_programs/consumer" "$kafka_us" orders.c us,eu billing $# | tee "$tmp_dir/out"
+    diff <(printf 'read: %s\n' "$@" | sort) <(sort "$tmp_dir/out") >&2 ||
+        { echo 'examples: the C consumer read the wrong events' >&2; exit 1; }
+}
+
+check_c() {
+    local partitions
+    "$MERIDIAN_BIN" stream create orders.c --partitions 16 >/dev/null
+    "$c_programs/producer" "$kafka_us" orders.c ada one two
+    "$c_programs/producer" "$kafka_eu" orders.c ada three
+    check_c_reads 'orders.c ada one' 'orders.c ada two' 'eu.orders.c ada three'
+
+    # The group resumes from its committed offsets, and reads what a Meridian client wrote.
+    echo '{"name":"ada"}' | "$MERIDIAN_BIN" publish orders.c --key-field name --region us
+    check_c_reads 'orders.c ada {"name":"ada"}'
+    partitions=$("$MERIDIAN_BIN" consume orders.c --region us --limit 4 --json | grep -o '"partition":[0-9]*' | sort -u | wc -l)
+    ((partitions == 1)) || { echo "examples: the C producer and the CLI sent one key to $partitions partitions" >&2; exit 1; }
+
+    check_c_fails 'not stored' "$c_programs/producer" "$kafka_us" eu.orders.c ada read-only
+    if [[ -n "${MERIDIAN_API_KEY:-}" ]]; then
+        check_c_fails 'authentication failed' env MERIDIAN_API_KEY=wrong "$c_programs/consumer" "$kafka_us" orders.c us,eu billing
+        check_c_fails 'without TLS' env -u MERIDIAN_TLS_CA "$c_programs/producer" "$kafka_us" orders.c ada five
+    fi
+}
+
+# check_c_fails TEXT COMMAND… checks that the command exits with status 1 and prints TEXT.
+check_c_fails() {
+    local status=0
+    timeout 60 "${@:2}" >"$tmp_dir/out" 2>&1 || status=$?
+    if ((status != 1)) || ! grep -q "$1" "$tmp_dir/out"; then
+        cat "$tmp_dir/out" >&2
+        echo "examples: expected a C example to fail with \"$1\"; its exit status was $status" >&2
+        exit 1
+    fi
+}
+
+# Runs all examples against the current cluster. Called first in plaintext, then with TLS and an API key.
 check_all() {
     check Python orders-python "$python" python/orders.py
     check_groups_and_queues
     [[ -n "$go_skip_reason" ]] || check Go orders-go orders-go
+    [[ -z "$c_programs" ]] || check_c
 }
-start_node plain
+start_cluster plain
 check_all
-stop_node
-start_node secure --secure
+stop_cluster
+start_cluster secure --secure
 export MERIDIAN_TLS_CA=$tmp_dir/secure/pki/ca.crt
 MERIDIAN_API_KEY=$(cat "$tmp_dir/secure/owner.key")
 export MERIDIAN_API_KEY

@@ -12,7 +12,7 @@ from pathlib import Path
 from .workload import BenchmarkError
 
 PY_SPY = "py-spy==0.4.1"
-REPORTED_FUNCTIONS = 30
+REPORTED_FUNCTIONS = 20
 
 Sample = tuple[Sequence[str], int]
 """A stack, innermost function first, and the number of times that it was seen."""
@@ -40,14 +40,19 @@ def summarise(title: str, samples: Iterable[Sample]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _wrap_python(command: Sequence[str], recording: Path) -> list[str]:
+def _install_py_spy() -> Path:
     venv = Path(os.environ["MERIDIAN_BUILD"], PY_SPY.replace("==", "-"))
     py_spy = venv / "bin" / "py-spy"
     if not py_spy.exists():
         install = [str(venv / "bin" / "pip"), "install", "--quiet", "--disable-pip-version-check", PY_SPY]
         if subprocess.call([sys.executable, "-m", "venv", "--clear", str(venv)]) or subprocess.call(install):
             raise BenchmarkError(f"cannot install {PY_SPY} in {venv}")
-    return [str(py_spy), "record", "--function", "--format", "raw", "--output", str(recording), "--", *command]
+    return py_spy
+
+
+def _wrap_python(command: Sequence[str], recording: Path) -> list[str]:
+    options = ["--function", "--format", "raw", "--output", str(recording)]
+    return [str(_install_py_spy()), "record", *options, "--", *command]
 
 
 def _read_python(recording: Path) -> Iterator[Sample]:

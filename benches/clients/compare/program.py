@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from .node import isolated_environment
-from .workload import BenchmarkError, Workload
+from .workload import BenchmarkError, TimeLimitError, Workload
 
 SDK_DIRECTORY = Path(__file__).resolve().parents[3] / "services" / "sdk"
 MAXRSS_UNIT_BYTES = 1 if sys.platform == "darwin" else 1024
@@ -64,7 +64,7 @@ def _run(command: Sequence[str], deadline: float) -> tuple[str, int]:
             # Unlike Popen.wait, wait4 returns the resource usage of this one child.
             while (waited := os.wait4(process.pid, os.WNOHANG))[0] == 0:
                 if time.monotonic() > deadline:
-                    raise BenchmarkError("the program exceeded the time limit; use a release build and an idle machine")
+                    raise TimeLimitError("the program exceeded the time limit; use a release build and an idle machine")
                 time.sleep(0.05)
         except BaseException:
             os.killpg(process.pid, signal.SIGKILL)

@@ -1,13 +1,15 @@
-"""Tests the verification of a program's output, the verdicts and the profile summary."""
+"""Tests the verification of a program's output, the time limits, the verdicts and the profile summary."""
 
+import math
 import sys
 import time
 import unittest
 
+from .main import run_trials
 from .profilers import summarise
 from .program import Measurement, measure, verified_rate
 from .report import rows
-from .workload import BenchmarkError, Language, Workload
+from .workload import BenchmarkError, Language, TimeLimitError, Workload
 
 WORKLOAD = Workload(warmup=1, events=3)
 RESULT = '{"events": 4, "bytes": 4096, "checksum": 6, "seconds": 0.5}'
@@ -44,6 +46,30 @@ class ProgramTest(unittest.TestCase):
         small = run_python(f"print({RESULT!r})")
         self.assertGreater(large.peak_memory_bytes, 2**27)
         self.assertLess(small.peak_memory_bytes, 2**27)
+
+
+class TrialsTest(unittest.TestCase):
+    def run_outcomes(self, *outcomes, target=math.inf):
+        def run_trial(number, _deadline):
+            if isinstance(outcomes[number], Exception):
+                raise outcomes[number]
+            return outcomes[number]
+
+        return run_trials(run_trial, len(outcomes), target, math.inf)
+
+    def test_only_the_first_trial_starts_after_the_target(self):
+        self.assertEqual(self.run_outcomes("first", "second", target=-math.inf), ["first"])
+
+    def test_time_limit_keeps_the_finished_trials(self):
+        self.assertEqual(self.run_outcomes("first", "second", TimeLimitError()), ["first", "second"])
+
+    def test_time_limit_in_the_first_trial_fails(self):
+        with self.assertRaises(TimeLimitError):
+            self.run_outcomes(TimeLimitError(), "second")
+
+    def test_lost_event_in_a_later_trial_fails(self):
+        with self.assertRaisesRegex(BenchmarkError, "checksum"):
+            self.run_outcomes("first", BenchmarkError("checksum"))
 
 
 class ReportTest(unittest.TestCase):

@@ -12,6 +12,10 @@ class BenchmarkError(Exception):
     """A failure that is reported without a traceback."""
 
 
+class TimeLimitError(BenchmarkError):
+    """A program was stopped at its deadline."""
+
+
 @dataclass(frozen=True)
 class Workload:
     warmup: int
@@ -28,15 +32,16 @@ class Language:
     name: str
     kafka_client: str
     workload: Workload
-    """All trials store `2 * TRIALS * (warmup + events)` events on one node, which must stay under 5 GB."""
+    """A trial stores `2 * (warmup + events)` events on its node, which must stay under 5 GB."""
     min_rate_ratio: float
+    always_profiled: bool = False
 
 
 TRIALS = 3
 MAX_MEMORY_RATIO = 1.0
 SMOKE_WORKLOAD = Workload(warmup=100, events=2_000)
 LANGUAGES = (
-    Language("python", "confluent-kafka", Workload(warmup=30_000, events=350_000), min_rate_ratio=0.5),
-    Language("typescript", "kafkajs", Workload(warmup=40_000, events=200_000), min_rate_ratio=1.0),
-    Language("java", "kafka-clients", Workload(warmup=200_000, events=450_000), min_rate_ratio=1.0),
+    Language("python", "confluent-kafka", Workload(warmup=30_000, events=450_000), 0.5, always_profiled=True),
+    Language("typescript", "kafkajs", Workload(warmup=50_000, events=300_000), 1.0),
+    Language("java", "kafka-clients", Workload(warmup=300_000, events=1_000_000), 1.0),
 )

@@ -18,6 +18,8 @@ fi
 venv=$(realpath -m "${MERIDIAN_BUILD:-$HOME/.cache/meridian}/python-client-$(cksum <<<"$PWD $version" | cut -d ' ' -f 1)")
 python=$venv/bin/python
 export RUFF_NO_CACHE=true
+# Modules are compiled on first use, which is faster than compiling whole packages on installation.
+unset PYTHONDONTWRITEBYTECODE
 
 # Installs the packages of a requirements file, unless they are installed.
 require() (
@@ -84,6 +86,8 @@ install)
 agent) print_command "$PWD/tests/agent.py" ;;
 bench)
     require "$bench/requirements.txt"
+    # Compiling during a trial would count towards its peak memory.
+    "$python" -c 'import confluent_kafka, meridian_sdk'
     print_command "$bench/bench.py"
     ;;
 *)

@@ -64,6 +64,7 @@ class FakeNode:
         self._streams: dict[str, _Stream] = {}
         self._schemas: list[proto.SchemaDefinition] = []
         self._ids = itertools.count(1)
+        self.publish_failure: str | None = None
         self.calls: dict[Call[Any], tuple[Responses, bool]] = {}
 
     def create(self, name: str, partitions: int) -> _Stream:
@@ -110,6 +111,9 @@ class FakeNode:
                 yield proto.DeleteStreamResponse()
             case proto.InitProducerRequest():
                 yield proto.InitProducerResponse(id=next(self._ids))
+            case proto.PublishBatchesRequest() if self.publish_failure:
+                error = proto.Error(reason=self.publish_failure, message="fail_publishes was called")
+                yield proto.PublishBatchesResponse(request_id=request.request_id, error=error)
             case proto.PublishBatchesRequest():
                 events = decode_batch(request.batch, Lane(0, 0, 0, 0), 0)
                 first = self._stream(request).append(request.partition, events)

@@ -19,7 +19,7 @@ import hpack
 from . import proto
 from ._clock import running_time
 from ._grpc import Call, M, Metadata
-from ._runtime import IoThread
+from ._runtime import IoThread, Wakeup
 from ._settings import Endpoint
 from .errors import UNAVAILABLE, MeridianError, UnreachableError, protocol_error
 from .reasons import Reason
@@ -75,6 +75,7 @@ async def connect(io: IoThread, endpoint: Endpoint, metadata: Metadata) -> Http2
             tls = metadata.authenticator.tls()
             options = {"ssl": tls, "server_hostname": endpoint.host, "ssl_handshake_timeout": _CONNECT_TIMEOUT}
         await io.loop.create_connection(lambda: connection, sock=stream, **options)
+        await connection.handshake()
     except ssl.SSLError as error:
         raise _untrusted(f"the TLS handshake with {endpoint} failed: {error}") from None
     except (OSError, asyncio.TimeoutError) as error:
@@ -105,11 +106,22 @@ class Http2Connection(asyncio.BufferedProtocol):
         self._send_window, self._received = _DEFAULT_WINDOW, 0
         self._has_settings = self._is_paused = self._is_draining = False
         self._error: MeridianError | None = None
+        self._handshake = Wakeup()
         self._active_at = running_time()
 
     @property
     def is_usable(self) -> bool:
         return not self._error and not self._is_draining
+
+    async def handshake(self) -> None:
+        """Waits for the node's settings. A proxy accepts connections even if its node is down."""
+        try:
+            await self._handshake.wait(_CONNECT_TIMEOUT)
+        finally:
+            if not self._has_settings:
+                self.close(UnreachableError(f"{self._endpoint} is connected but not responding"))
+        if self._error:
+            raise self._error
 
     async def open(self, path: str, response_type: type[M]) -> Call[M]:
         while self.is_usable and len(self._streams) >= self._settings[_MAX_STREAMS]:
@@ -134,6 +146,7 @@ class Http2Connection(asyncio.BufferedProtocol):
             self._error = error or UnreachableError(f"the connection to {self._endpoint} was closed")
             self._transport.abort()
             self._watchdog.cancel()
+            self._handshake.set()
             for stream in list(self._streams.values()):
                 stream.call.end(self._error)
 
@@ -288,6 +301,7 @@ class Http2Connection(asyncio.BufferedProtocol):
         previous_window = self._settings[_INITIAL_WINDOW]
         self._settings |= settings
         self._has_settings = True
+        self._handshake.set()
         if _TABLE_SIZE in settings:
             self._encoder.header_table_size = min(settings[_TABLE_SIZE], 4096)
         for stream in self._streams.values():

@@ -39,5 +39,9 @@ class FakeCluster:
         with self.client() as client:
             return sorted(client.consumer(stream, until_caught_up=True), key=lambda event: (event.lane, event.offset))
 
+    def fail_publishes(self, reason: str | None) -> None:
+        """Rejects all events with a `Reason`, until it is called with None."""
+        self._node.publish_failure = reason
+
     async def _connect(self, _: Endpoint) -> FakeConnection:
         return FakeConnection(self._node)

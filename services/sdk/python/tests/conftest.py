@@ -1,0 +1,70 @@
+"""Fixtures for the in-memory cluster, and for a real node with TLS and authentication."""
+
+import os
+import subprocess
+
+import pytest
+from support import CLEAN_ENV, until
+
+from meridian_sdk import Client
+from meridian_sdk._fake import FakeNode
+from meridian_sdk.testing import FakeCluster
+
+BINARY = os.environ.get("MERIDIAN_BIN")
+
+
+@pytest.fixture(autouse=True)
+def clean_environment(monkeypatch, tmp_path):
+    for name in ("CLUSTER", "ENDPOINT", "CONTEXT", "API_KEY", "API_KEY_FILE", "TLS_CA", "TLS_CERT", "TLS_KEY"):
+        monkeypatch.delenv(f"MERIDIAN_{name}", raising=False)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+
+
+@pytest.fixture
+def fake():
+    return FakeCluster({"s": 1, "wide": 4})
+
+
+@pytest.fixture
+def client(fake):
+    with fake.client() as client:
+        yield client
+
+
+@pytest.fixture
+def intercept(monkeypatch):
+    """Installs `handler(request, forward)` for a request type. It yields responses, and None while it waits."""
+
+    def install(request_type, handler):
+        previous = FakeNode.handle
+
+        def handle(node, request):
+            if isinstance(request, request_type):
+                return handler(request, lambda: previous(node, request))
+            return previous(node, request)
+
+        monkeypatch.setattr(FakeNode, "handle", handle)
+
+    return install
+
+
+@pytest.fixture(scope="session")
+def cluster_file(tmp_path_factory):
+    if not BINARY:
+        pytest.skip("MERIDIAN_BIN is not set")
+    directory = tmp_path_factory.mktemp("cluster")
+    log = directory / "log"
+    command = [BINARY, "dev", "--secure", "--regions=us", "--data", directory / "data", "--until-stdin-ends"]
+    with (
+        log.open("w") as output,
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output, stderr=output, env=CLEAN_ENV) as dev,
+    ):
+        until(lambda: "\ncluster: " in log.read_text() or dev.poll() is not None)
+        assert dev.poll() is None, log.read_text()
+        yield directory / "data/cluster.json"
+
+
+@pytest.fixture
+def live(cluster_file):
+    with Client(cluster=cluster_file) as client:
+        yield client

@@ -48,8 +48,12 @@ class Cluster:
     def endpoints(self, *names: str) -> list[list[str]]:
         return [[self.nodes[node]["endpoint"] for node in self.nodes_of(name)] for name in names]
 
-    async def cli(self, *arguments: str) -> str:
-        return await output_of([binary(), *arguments, "--cluster", str(self.file)])
+    async def cli(self, *arguments: str, region: str = "us") -> str:
+        return await output_of([binary(), *arguments, "--cluster", str(self.file), "--region", region])
+
+    async def set_quota(self, principal: str, name: str, value: str) -> None:
+        flags = ["--principal", principal, f"--{name}={value}", "--cluster", str(self.file)]
+        await output_of([binary(), "quota", "set", *flags])
 
     async def create_stream(self, stream: str, partitions: int) -> None:
         await self.cli("stream", "create", stream, f"--partitions={partitions}")
@@ -62,7 +66,7 @@ class Cluster:
         """Returns a stream's numbered events, once the region has those in `including`."""
         deadline = time.monotonic() + STEP_TIMEOUT
         while True:
-            output = await self.cli("consume", stream, "--until-latest", "--with-metadata", "--region", region)
+            output = await self.cli("consume", stream, "--until-latest", "--with-metadata", region=region)
             events = [
                 Event(int(row["value"]), Position(REGIONS[row["origin"]], row["partition"], row["offset"]), row["key"])
                 for row in map(json.loads, output.splitlines())

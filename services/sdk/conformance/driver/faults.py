@@ -67,7 +67,7 @@ class ClientRun:
                 new_file.replace(self.key_file)
                 await self.cluster.cli("api-key", "revoke", old_key)
             case {"block": quota}:
-                await self.cluster.cli("quota", "set", "--principal", self.principal, f"--{quota}=0")
+                await self.cluster.set_quota(self.principal, quota, "0")
                 labels = ("meridian_quota_limited_total{", self.principal, QUOTA_METRICS[quota])
                 await self.cluster.until_pages(
                     "/metrics",
@@ -75,7 +75,7 @@ class ClientRun:
                     f"the {quota} quota did not limit the client",
                 )
             case {"unblock": quota}:
-                await self.cluster.cli("quota", "set", "--principal", self.principal, f"--{quota}=none")
+                await self.cluster.set_quota(self.principal, quota, "none")
             case _:
                 raise Failure(f"unknown step {step}")
 

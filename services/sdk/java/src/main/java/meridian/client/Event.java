@@ -64,6 +64,8 @@ public final class Event {
 
   /** Returns a copy with another header, whose value may be null. */
   public Event withHeader(String name, byte[] headerValue) {
+    // An invalid name fails here rather than in send.
+    encode(name);
     List<Header> all = new ArrayList<>(headers);
     all.add(new Header(name, headerValue));
     Arguments.between("number of headers", all.size(), 0, 1024);
@@ -98,7 +100,13 @@ public final class Event {
     return bytes == null ? 0 : bytes.length;
   }
 
+  /** Rejects unpaired surrogates. String.getBytes would replace them with "?", so that different keys would become equal. */
   static byte[] encode(String text) {
+    for (int i = 0; text != null && i < text.length(); i++) {
+      if (Character.isSurrogate(text.charAt(i)) && Character.isBmpCodePoint(text.codePointAt(i++))) {
+        throw new IllegalArgumentException("the text has an unpaired surrogate at index " + (i - 1) + "; pass binary data as a byte array");
+      }
+    }
     return text == null ? null : text.getBytes(UTF_8);
   }
 

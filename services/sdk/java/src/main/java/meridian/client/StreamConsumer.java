@@ -171,12 +171,13 @@ public final class StreamConsumer implements Iterable<ConsumedEvent>, AutoClosea
 
     private SubscribeStart request() {
       SubscribeStart.Builder start = request.clone();
-      return (switch (from.getFromCase()) {
+      switch (from.getFromCase()) {
         case CURSOR -> start.setCursor(from.getCursor());
         case LATEST -> start.setLatest(from.getLatest());
         case TIME_MS -> start.setTimeMs(from.getTimeMs()).setNotBeforeMs(Math.max(from.getTimeMs(), start.getNotBeforeMs()));
         default -> start.setEarliest(from.getEarliest());
-      }).build();
+      }
+      return start.build();
     }
   }
 }

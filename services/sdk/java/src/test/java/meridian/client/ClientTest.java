@@ -70,6 +70,14 @@ class ClientTest {
   }
 
   @Test
+  void rejectsTextThatIsNotUnicode() {
+    String halfAnEmoji = "🙂".substring(0, 1);
+    assertThrows(IllegalArgumentException.class, () -> Event.of(halfAnEmoji, "value"));
+    assertThrows(IllegalArgumentException.class, () -> Event.of("value").withHeader(halfAnEmoji, "value"));
+    assertEquals("🙂?", Event.decode(Event.of("🙂?").value));
+  }
+
+  @Test
   void startsAtTheEndOrAtACursor() {
     publish("a", "b");
     StreamConsumer latest = client.consumer(stream).from(Start.latest()).build();
@@ -161,6 +169,65 @@ class ClientTest {
       }
     });
     assertEquals(List.of("1 " + span.getTraceId(), "2 " + span.getTraceId()), List.of(attempts.take(), attempts.take()));
+  }
+
+  @Test
+  void sendBlocksAtTheMemoryLimit() {
+    Publisher small = client.publisher(stream).memoryBytes(1024).build();
+    CompletableFuture<Ack> first = small.send(Event.of(new byte[2000]));
+    small.send(Event.of(new byte[2000]));
+    assertTrue(first.isDone());
+  }
+
+  @Test
+  void manualCommitIncludesOnlyTheCommittedEvents() {
+    publish("a", "b", "c");
+    List<List<Integer>> assigned = new ArrayList<>();
+    try (GroupConsumer consumer = client.group(stream, "g").manualCommit().instance("one").onAssigned(assigned::add).build()) {
+      var events = consumer.iterator();
+      events.next();
+      consumer.commit();
+      events.next();
+      events.next();
+    }
+    assertEquals(List.of(List.of(0)), assigned);
+    assertEquals("b", client.group(stream, "g").instance("one").build().iterator().next().text());
+  }
+
+  @Test
+  void workerInterruptsAHandlerThatExceedsItsTimeLimit() {
+    publish("a");
+    CompletableFuture<Integer> retried = new CompletableFuture<>();
+    client.worker(stream, "q").maxHandling(Duration.ofSeconds(1)).build().start(event -> {
+      if (event.tries() > 1) {
+        retried.complete(event.tries());
+        return;
+      }
+      try {
+        Thread.sleep(Long.MAX_VALUE);
+      } catch (InterruptedException e) {
+        throw JobException.retryAfter(Duration.ZERO, "interrupted");
+      }
+    });
+    assertEquals(2, retried.join());
+  }
+
+  @Test
+  void administersStreams() {
+    client.streams().update(stream, settings -> settings.withRetention(Duration.ofHours(1)).withLabel("team", "billing"));
+    StreamSettings settings = client.streams().list().stream().filter(info -> info.name().equals(stream)).findAny().orElseThrow().settings();
+    assertEquals(List.of(1, Duration.ofHours(1), "billing"),
+        List.of(settings.partitions(), settings.retention().orElseThrow(), settings.labels().get("team")));
+    client.streams().delete(stream);
+    assertReason("STREAM_NOT_FOUND", () -> client.streams().get(stream));
+  }
+
+  @Test
+  void avroValuesAreDecodedWithTheWritersSchema() {
+    String text = "{\"type\":\"record\",\"name\":\"A\",\"fields\":[{\"name\":\"flag\",\"type\":\"boolean\"}]}";
+    Serde<String> serde = client.serde(stream, Schema.avro(text, value -> new byte[] {1}, writer -> payload -> payload[0] + " " + writer));
+    publisher.send(Event.of(serde.serialize("true")));
+    assertEquals("1 " + text, serde.deserialize(client.consumer(stream).build().iterator().next()));
   }
 
   @Test

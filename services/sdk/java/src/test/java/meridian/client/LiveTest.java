@@ -44,6 +44,16 @@ class LiveTest extends ClientTest {
   }
 
   @Test
+  void readsTheLatestEventOfEachKey() {
+    List.of(Event.of("a", "old"), Event.of("b", "kept"), Event.of("a", "new")).forEach(publisher::send);
+    Ack ack = publisher.send(Event.of("c", "last")).join();
+    assertEquals(List.of("us"), client.awaitDurable(stream, ack, 1).regions());
+    List<String> values = new ArrayList<>();
+    client.consumer(stream).latestByKey().untilCaughtUp().build().forEach(event -> values.add(event.text()));
+    assertEquals(List.of("kept", "new", "last"), values);
+  }
+
+  @Test
   void flushReportsAnIgnoredFailure() {
     client.streams().delete(stream);
     publisher.send(Event.of("a"));

@@ -139,10 +139,15 @@ func TestVectors(t *testing.T) {
 	if os.Getenv("MERIDIAN_WRITE_VECTORS") != "" {
 		writeVectors(t, events)
 	}
-	for _, client := range []string{"go.json", "rust.json"} {
+	for _, client := range []string{"go.json", "rust.json", "python.json", "typescript.json", "java.json"} {
 		var file vectorFile
 		readJSON(t, vectors+client, &file)
-		if len(file.Batches) != len(codecNames) {
+		// The TypeScript client writes neither Snappy nor Zstandard.
+		codecs := len(codecNames)
+		if client == "typescript.json" {
+			codecs -= 2
+		}
+		if len(file.Batches) != codecs {
 			t.Errorf("%s has %d batches", client, len(file.Batches))
 		}
 		for codec, batch := range file.Batches {

@@ -87,10 +87,12 @@ fn clients_agree_on_shared_vectors() {
         let text = serde_json::to_string_pretty(&build_vectors(&events)).unwrap() + "\n";
         std::fs::write(vector_path("rust.json"), text).unwrap();
     }
-    for client in ["rust.json", "go.json"] {
+    for client in ["rust.json", "go.json", "python.json", "typescript.json", "java.json"] {
         let vectors = read_json(&vector_path(client));
         let batches = vectors["batches"].as_object().unwrap();
-        assert_eq!(batches.len(), Codec::ALL.len(), "{client}");
+        // The TypeScript client writes neither Snappy nor Zstandard.
+        let missing_codecs = if client == "typescript.json" { 2 } else { 0 };
+        assert_eq!(batches.len(), Codec::ALL.len() - missing_codecs, "{client}");
         for (codec, batch) in batches {
             let records = decode(decode_hex(batch).unwrap(), &Limits::DEFAULT).unwrap();
             let decoded: Vec<Event> = records.map(|record| record.event).collect();

@@ -54,18 +54,21 @@ class Run:
             self.record(scenario, started, {client.name: None})
 
     async def run_short(self, client: Client, agent: Agent, cluster: Cluster) -> None:
-        # Failover scenarios mostly wait for a timeout, so they run beside the others.
-        async with asyncio.TaskGroup() as waiting:
-            for name in FAILOVER:
-                if name in self.scenarios:
-                    test = run_failover(FAILOVER[name], f"{name}-{client.name}", cluster, agent)
-                    waiting.create_task(self.attempt(name, client, test))
+        async def run_in_turn() -> None:
             for name in DELIVERY:
                 if name in self.scenarios:
                     scenario = DeliveryScenario(DELIVERY[name], f"{name}-{client.name}", cluster)
                     await self.attempt(name, client, scenario.run(client, agent))
             if "basics" in self.scenarios:
                 await self.attempt("basics", client, run_basics(f"basics-{client.name}", cluster, agent))
+
+        # Failover scenarios mostly wait for a timeout, so they run beside the others.
+        failovers = [
+            self.attempt(name, client, run_failover(spec, f"{name}-{client.name}", cluster, agent))
+            for name, spec in FAILOVER.items()
+            if name in self.scenarios
+        ]
+        await asyncio.gather(run_in_turn(), *failovers)
 
     async def run_on(self, kind: str, clients: list[Client]) -> None:
         """Runs the scenarios that use this kind of cluster."""
@@ -91,7 +94,14 @@ class Run:
         assert task
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             asyncio.get_running_loop().add_signal_handler(number, task.cancel)
-        clients = [Client(name, command, self.folder) for name in names if (command := await build_agent(name))]
+        clients = []
+        for name in names:
+            started = time.monotonic()
+            try:
+                if command := await build_agent(name):
+                    clients.append(Client(name, command, self.folder))
+            except Failure as failure:
+                self.record("build", started, {name: failure})
         for kind in CLUSTER_FLAGS:
             await self.run_on(kind, clients)
 

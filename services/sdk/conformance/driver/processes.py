@@ -7,7 +7,7 @@ import signal
 from collections.abc import Sequence
 from pathlib import Path
 
-from .events import require
+from .events import Failure, require
 
 MAX_LINE_BYTES = 16 << 20
 COMMAND_TIMEOUT = 120
@@ -36,7 +36,7 @@ class Process:
                 stderr=file,
                 env=ENVIRONMENT,
                 limit=MAX_LINE_BYTES,
-                process_group=0,
+                preexec_fn=os.setpgrp,
             )
         return Process(child)
 
@@ -54,10 +54,12 @@ async def output_of(command: Sequence[str], timeout: float = COMMAND_TIMEOUT) ->
     """Runs a command that must succeed, and returns its stdout."""
     pipe = asyncio.subprocess.PIPE
     child = await asyncio.create_subprocess_exec(
-        *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe, env=ENVIRONMENT, process_group=0
+        *command, stdin=asyncio.subprocess.DEVNULL, stdout=pipe, stderr=pipe, env=ENVIRONMENT, preexec_fn=os.setpgrp
     )
     try:
         stdout, stderr = await asyncio.wait_for(child.communicate(), timeout)
+    except asyncio.TimeoutError:  # noqa: UP041 - Python 3.10 has a separate class.
+        raise Failure(f"`{' '.join(command)}` did not end within {timeout} s") from None
     finally:
         await Process(child).kill()
     require(child.returncode == 0, f"`{' '.join(command)}` exited with {child.returncode}: {stderr.decode()[-3000:]}")

@@ -118,11 +118,11 @@ async fn publish(spec: &Command, mut commands: Commands) -> Outcome {
     while let Some(command) = commands.recv().await.filter(|command| command.op == "send") {
         let Command { id, n, key, value, headers, partition, time_ms, .. } = command;
         let event = Event {
-            key: key.map(from_hex),
-            value: value.map(from_hex),
+            key: key.as_deref().map(from_hex),
+            value: value.as_deref().map(from_hex),
             headers: headers
                 .into_iter()
-                .map(|(key, value)| Header { key, value: value.map(from_hex) })
+                .map(|(key, value)| Header { key, value: value.as_deref().map(from_hex) })
                 .collect(),
             timestamp: time_ms.map(Timestamp),
             partition: partition.map(Partition),
@@ -307,7 +307,7 @@ fn to_hex(bytes: &[u8]) -> String {
     digits.map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)])).collect()
 }
 
-fn from_hex(digits: String) -> Bytes {
+fn from_hex(digits: &str) -> Bytes {
     let byte_at = |index: usize| u8::from_str_radix(&digits[index..index + 2], 16).expect("hex digits");
     (0..digits.len()).step_by(2).map(byte_at).collect()
 }

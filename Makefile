@@ -10,7 +10,7 @@ release package bench bench-full: export ROCKSDB_LIB_DIR := $(MERIDIAN_BUILD)/ro
 RUNNER := exec python3 -B -m infra.runner
 
 .DEFAULT_GOAL := help
-.PHONY: help setup build release demo check test test-full lint fmt sim sim-mutants chaos bench bench-full package image provider clean
+.PHONY: help setup build release demo check test test-full lint fmt sim sim-mutants chaos bench bench-full package image provider sdk clean
 
 help: ## Lists the targets.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -69,6 +69,11 @@ image: package ## Builds the packages and the OCI images of the node and the ope
 
 provider: ## Builds the Terraform provider in dist/terraform, for a filesystem_mirror. TARGETS="linux_arm64 darwin_arm64" adds platforms.
 	@terraform/provider/package.sh dist/terraform
+
+sdk: ## Builds the Python, TypeScript and Java clients and their reference docs in dist/sdk.
+	services/sdk/python/test.sh package "$(CURDIR)/dist/sdk/python"
+	services/sdk/typescript/test.sh package "$(CURDIR)/dist/sdk/typescript"
+	services/sdk/java/test.sh package "$(CURDIR)/dist/sdk/java"
 
 clean: ## Removes build output, except for RocksDB and downloaded tools.
 	rm -rf "$(CARGO_TARGET_DIR)" bin dist services/console/web/dist

@@ -20,6 +20,8 @@ while IFS= read -r file; do
     case $file in
         "$machine_script") ;;
         *.sh) shell_files+=("$file") ;;
+        # services/sdk/python/test.sh lints these, with the client's dependencies.
+        services/sdk/python/*.py | benches/clients/python/*.py) ;;
         "$example"/*.py) example_files+=("$root/$file") ;;
         "$kafka_tests"/*.py) kafka_files+=("$root/$file") ;;
         *.py) other_files+=("$root/$file") ;;

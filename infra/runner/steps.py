@@ -131,6 +131,9 @@ def slow_lint(name: str, command: str, *covers: str) -> Step:
 
 
 CONSOLE_FILES = ["services/console/web/*", "proto/*", "docs/reference/errors.md"]
+# Each of these clients has a test.sh with the same commands. Its `lint` also downloads and compiles what the tests
+# need, so that this work runs beside the Rust build.
+PACKAGED_CLIENTS = ("python", "typescript", "java")
 QUICK_LINTS = [
     Step("rustfmt", "cargo fmt --all --check", ["*.rs", "rustfmt.toml"]),
     Step("links", "infra/links.py", ["*.md", "docs/*", "infra/links.py"]),
@@ -145,6 +148,15 @@ SLOW_LINTS = [
     slow_lint(
         "lint-go-client", "services/sdk/go/test.sh lint", "services/sdk/go/*", "proto/*", "docs/reference/errors.md"
     ),
+    *(
+        Step(
+            f"lint-{client}-client",
+            f"services/sdk/{client}/test.sh lint",
+            [f"services/sdk/{client}/*", f"benches/clients/{client}/*", "proto/*", "docs/reference/errors.md"],
+            lane=Lane.BACKGROUND,
+        )
+        for client in PACKAGED_CLIENTS
+    ),
     slow_lint("lint-kafka-clients", "services/api/kafka/clients/test.sh lint", "services/api/kafka/clients/*"),
     slow_lint("lint-model", "chaos/model/test.sh lint", "chaos/model/*", "services/sdk/go/*"),
     slow_lint("lint-terraform", "terraform/provider/test.sh lint", "terraform/*", "services/sdk/go/*"),
@@ -152,6 +164,16 @@ SLOW_LINTS = [
 ]
 QUICK_TESTS = [
     Step("runner-tests", "python3 -B -m unittest discover -s infra/runner -t .", ["infra/runner/*", "CONTRIBUTING.md"]),
+    Step(
+        "conformance-driver-tests",
+        "env -C services/sdk/conformance python3 -B -m unittest driver.test_invariants",
+        ["services/sdk/conformance/driver/*"],
+    ),
+    Step(
+        "client-benches-tests",
+        "env -C benches/clients python3 -B -m unittest compare.test_compare",
+        ["benches/clients/compare/*"],
+    ),
     Step("console-tests", npm("test"), CONSOLE_FILES, [BUILD_CONSOLE]),
 ]
 TIDY = Step("tidy", "cargo test --locked --quiet -p meridian-tidy", needs=[FETCH_CRATES])
@@ -162,8 +184,13 @@ TIDY = Step("tidy", "cargo test --locked --quiet -p meridian-tidy", needs=[FETCH
 
 def end_to_end(name: str, command: str, *covers: str) -> Step:
     # A script's linters and its tests share generated files and installed packages.
-    linters = [f"lint-{component}" for component in ("examples", "go-client", "kafka-clients") if component in name]
+    components = ("examples", "go-client", "kafka-clients", *(f"{client}-client" for client in PACKAGED_CLIENTS))
+    linters = [f"lint-{component}" for component in components if component in name]
     return Step(name, command, covers, [BUILD_BINARY], linters)
+
+
+def all_clients(name: str, command: str, *covers: str) -> Step:
+    return Step(name, command, covers, [BUILD_BINARY], [f"lint-{client}-client" for client in PACKAGED_CLIENTS])
 
 
 def browser(files: str) -> str:
@@ -174,11 +201,32 @@ def kubernetes(name: str, scenarios: str, *covers: str) -> Step:
     return Step(name, f"infra/kubernetes/test.sh {scenarios}", covers, [BUILD_BINARY, BUILD_OPERATOR])
 
 
+CLIENT_SOURCES = ["services/sdk/rust/src/*", "services/sdk/go/*", *(f"services/sdk/{c}/*" for c in PACKAGED_CLIENTS)]
+CONFORMANCE_FILES = [*CLIENT_SOURCES, "services/sdk/conformance/*", "services/sdk/scenarios/*"]
 SHORT_SUITES = [
     end_to_end("browser-short", browser("e2e/streams e2e/login")),
     end_to_end("package-short", "infra/package/test.sh hosts"),
     end_to_end("examples", "services/sdk/examples/test.sh", "services/sdk/examples/*", "proto/*"),
-    end_to_end("go-client", "services/sdk/go/test.sh", "services/sdk/go/*", "services/sdk/scenarios/*", "proto/*"),
+    end_to_end(
+        "go-client",
+        "services/sdk/go/test.sh",
+        "services/sdk/go/*",
+        "services/sdk/scenarios/publishing/*",
+        "services/sdk/vectors/*",
+        "proto/*",
+    ),
+    *(
+        end_to_end(
+            f"{client}-client",
+            f"services/sdk/{client}/test.sh",
+            f"services/sdk/{client}/*",
+            f"docs/develop/{client}.md",
+            "services/sdk/vectors/*",
+            "proto/*",
+        )
+        for client in PACKAGED_CLIENTS
+    ),
+    all_clients("conformance-short", "services/sdk/conformance/test.sh", *CONFORMANCE_FILES),
     end_to_end("kafka-clients-short", "services/api/kafka/clients/test.sh go python node"),
     end_to_end("model-short", "chaos/model/test.sh", "chaos/model/*"),
     end_to_end("terraform", "terraform/provider/test.sh", "terraform/*", "services/sdk/go/*", "proto/*"),
@@ -201,6 +249,13 @@ SLOW_SUITES = [
     end_to_end(
         "kafka-clients", "services/api/kafka/clients/test.sh", "services/api/kafka/*", "services/tools/import/*"
     ),
+    all_clients("conformance", "services/sdk/conformance/test.sh --full", *CONFORMANCE_FILES, *SERVER),
+    all_clients(
+        "sdk-packages",
+        "\n".join(f"services/sdk/{client}/test.sh install" for client in PACKAGED_CLIENTS),
+        *(f"services/sdk/{client}/*" for client in PACKAGED_CLIENTS),
+    ),
+    all_clients("client-benches", "benches/clients/run.sh --smoke", "benches/clients/*"),
     end_to_end(
         "package", "infra/package/test.sh", "infra/package/*", "docs/get-started/install.md", "docs/operate/security.md"
     ),

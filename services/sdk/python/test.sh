@@ -63,7 +63,7 @@ lint)
             exit 1
         }
     done
-    "$python" -m mypy --no-error-summary --cache-dir "$venv/mypy-cache" src tests/typing_check.py
+    MYPYPATH=src "$python" -m mypy --no-error-summary --cache-dir "$venv/mypy-cache" src tests/typing_check.py
     ;;
 format)
     require requirements/lint.txt

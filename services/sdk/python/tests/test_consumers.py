@@ -81,6 +81,17 @@ def test_cancelled_read_loses_nothing(fake):
     asyncio.run(main())
 
 
+def test_idle_consumer_does_not_accumulate_callbacks(fake):
+    async def main():
+        async with fake.async_client() as client, client.consumer("s") as consumer:
+            for _ in range(20):
+                with pytest.raises(asyncio.TimeoutError):
+                    await asyncio.wait_for(anext(consumer), 0.001)
+            until(lambda: not consumer._changed.future()._done_callbacks)
+
+    asyncio.run(main())
+
+
 def test_undecodable_event_is_reported_and_then_skipped(client):
     fill(client, "s", "not json", "1")
     consumer = client.consumer("s", schema=Json({}))
@@ -101,7 +112,9 @@ def test_group_redelivers_the_event_whose_handler_raised(client):
 def test_manual_commit_and_hooks(client):
     fill(client, "s", "a", "b", "c")
     calls = []
-    with client.group_consumer("s", "g", commit_every=None, on_assigned=calls.append, on_revoked=calls.append) as member:
+    with client.group_consumer(
+        "s", "g", commit_every=None, on_assigned=calls.append, on_revoked=calls.append
+    ) as member:
         first, *_ = islice(member, 3)
         member.commit(first)
     assert calls == [[0], [0]]

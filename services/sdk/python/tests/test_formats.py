@@ -71,7 +71,7 @@ def test_shared_vectors(client):
 
 
 def test_lengths_at_varint_boundaries():
-    sizes = (0, 1, 63, 64, 65, 8191, 8192, 8193, 1 << 20)
+    sizes = (0, 1, 63, 64, 65, 4085, 4095, 4096, 8191, 8192, 8193, 1 << 20)
     events = [Event(LANE, n, 1000 - size % 999, b"k" * size, b"v" * size) for n, size in enumerate(sizes)]
     assert decode_batch(encode(events, "none"), LANE, 0) == events
 

@@ -5,11 +5,11 @@ import os
 import socket
 import sys
 import threading
+from contextlib import suppress
 from datetime import datetime, timezone
 from itertools import islice
 
 import pytest
-from google.protobuf.descriptor_pb2 import DescriptorProto
 from support import fill, guide_examples, output_of, program, values
 
 from meridian_sdk import Avro, Client, DecodeError, Json, MeridianError, Protobuf, PublishError, UnreachableError, proto
@@ -17,7 +17,8 @@ from meridian_sdk._compression import CODECS
 
 
 def test_guide(cluster_file, tmp_path):
-    assert len(examples := guide_examples()) >= 9
+    examples = guide_examples()
+    assert len(examples) >= 9
     for source, expected in examples:
         with program(sys.executable, source, cluster_file, tmp_path) as process:
             output = ""
@@ -42,7 +43,9 @@ def test_endpoint_that_is_not_a_node():
     def answer():
         with server.accept()[0] as connection:
             connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
-            connection.recv(1000)
+            with suppress(ConnectionError):
+                while connection.recv(1000):
+                    pass
 
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
@@ -109,19 +112,23 @@ def test_avro_resolves_the_writers_schema(live):
 
 def test_protobuf_checks_the_message_type(live):
     enforce_contract(live, "proto")
-    value = DescriptorProto.ReservedRange(start=17)
+    value = proto.Lane(stream_id=1 << 60)
     live.publisher("proto", schema=Protobuf(type(value))).publish(value)
     assert next(live.consumer("proto", schema=Protobuf(type(value)))).value == value
     with pytest.raises(DecodeError, match="is not a"):
-        next(live.consumer("proto", schema=Protobuf(DescriptorProto)))
+        next(live.consumer("proto", schema=Protobuf(proto.Origin)))
 
 
 def test_contract_violation_fails_only_its_event(live):
     enforce_contract(live, "json")
     publisher = live.publisher("json", schema=(schema := Json({"type": "integer"})))
     deliveries = [publisher.send(value) for value in (1, 2, "three", 4)]
-    with pytest.raises(PublishError, match="BAD_BATCH"):
-        deliveries[2].result()
+    called = []
+    for delivery in deliveries:
+        delivery.add_done_callback(lambda done: called.append(done.done()))
+    with pytest.raises(PublishError, match="BAD_BATCH: 1 events were not published"):
+        publisher.flush()
+    assert called == [True] * 4
     assert [deliveries[n].result().offset for n in (0, 1, 3)] == [0, 1, 2]
     assert values(islice(live.consumer("json", schema=schema), 3)) == [1, 2, 4]
 

@@ -124,7 +124,8 @@ class Http2Connection(asyncio.BufferedProtocol):
             raise self._error
 
     async def open(self, path: str, response_type: type[M]) -> Call[M]:
-        while self.is_usable and len(self._streams) >= self._settings[_MAX_STREAMS]:
+        # The limit is rarely reached, so polling is enough.
+        while self.is_usable and len(self._streams) >= self._settings[_MAX_STREAMS]:  # noqa: ASYNC110
             await asyncio.sleep(0.01)
         if not self.is_usable:
             raise self._error or UnreachableError(f"{self._endpoint} is closing the connection")

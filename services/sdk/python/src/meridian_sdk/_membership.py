@@ -129,7 +129,9 @@ class Membership(Resource):
         timeout = min(timeout, member.expires_at - sent_at) if member.expires_at else max(timeout, 5)
         request.wait_ms = int(wait * 1000)
         call = self._cluster.io.spawn(self._attempt(request, timeout, node))
-        call.add_done_callback(lambda _: (call.cancelled() or call.exception(), self.wake()))
+        call.add_done_callback(lambda _: self.wake())
+        # Keeps asyncio from logging the error of an abandoned call.
+        call.add_done_callback(lambda _: call.cancelled() or call.exception())
         try:
             while not call.done():
                 await self._wakeup.wait()

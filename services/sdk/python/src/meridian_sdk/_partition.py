@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from concurrent.futures import Future
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ._compression import Compression
 from ._records import NO_PRODUCER, decode_batch, encode_batch
@@ -13,6 +13,8 @@ from .events import Ack, Lane, RawEvent
 
 # A node deduplicates only a producer's last five batches.
 _MAX_IN_FLIGHT = 5
+# While a request is in flight, a batch that is not full collects events for at most this many seconds.
+_LINGER = 0.02
 
 
 class Session(NamedTuple):
@@ -38,6 +40,8 @@ class Batch:
         # The first event's position, an error, or the batch and index to which each event was moved.
         self.outcome: Ack | PublishError | list[tuple[Batch, int]] | None = None
         self.settled: Future[None] = Future()
+        # The callbacks and their deliveries, for each event loop. None stands for the callback thread.
+        self.callbacks: dict[object, deque[tuple[Any, Any]]] = {}
         # Indexes of the events whose failure the application has seen.
         self.reported: set[int] = set()
 
@@ -61,7 +65,7 @@ class Partition:
         self.resume_at: float | None = None
         # Consecutive errors of each kind since the last acknowledgement.
         self.rejections = self.violations = self.sequence_errors = 0
-        self.first_sequence_error_at = self.last_used_at = 0.0
+        self.first_sequence_error_at = self.last_used_at = self._sent_at = 0.0
 
     def pending(self) -> list[Batch]:
         return [batch for batch in (*self.window, *self.queue) if batch.outcome is None]
@@ -89,6 +93,8 @@ class Partition:
         else:
             if resend_only or not latest or not self._can_start_batch() or self.needs_session(latest):
                 return None
+            if self.in_flight and len(self.queue) == 1 and now < self._sent_at + _LINGER:
+                return None
             if not self.session:
                 self.session, self._generation, self._sequence = latest, latest.generation, 0
             batch = self.queue.popleft()
@@ -98,7 +104,12 @@ class Partition:
         batch.is_sent, batch.was_first = True, self.window[0] is batch
         batch.tries += 1
         self.in_flight += 1
+        self._sent_at = now
         return batch
+
+    def next_deadline(self) -> float:
+        """Returns the time at which a pause or the lingering of a batch ends. It may be in the past."""
+        return self.resume_at or (self._sent_at + _LINGER if self.queue else 0)
 
     def pause(self, until: float = 0) -> None:
         self.resume_at = max(self.resume_at or 0, until)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Generic, Literal, TypedDict, TypeVar
@@ -154,7 +155,7 @@ class AsyncReader(AsyncHandle, ABC, Generic[T]):
                 if self._is_stopped:
                     raise StopAsyncIteration
                 if not is_readable or not (subscription := self._subscription):
-                    await self._waiter.wait(changed, 0.5)
+                    await self._wait_for(changed)
                 elif self._events:
                     if event := await self._decode(self._decoder) if self._decoder else self._take():
                         return event
@@ -163,10 +164,18 @@ class AsyncReader(AsyncHandle, ABC, Generic[T]):
                 elif subscription.chunks:
                     await self._load(subscription)
                 else:
-                    # The timeout lets a group member notice that the application's event loop is still running.
-                    await self._waiter.wait(changed, 0.5)
+                    await self._wait_for(changed)
         finally:
             self._is_waiting = False
+
+    async def _wait_for(self, changed: Future[None]) -> None:
+        try:
+            # The timeout lets a group member notice that the application's event loop is still running.
+            await self._waiter.wait(changed, 0.5)
+        finally:
+            if not changed.done():
+                # A future keeps its callbacks until it completes, so those of an idle consumer would accumulate.
+                call_soon(self._io.loop, self._changed.notify)
 
     async def _load(self, subscription: Subscription) -> None:
         """Loads the first chunk, and only then removes it. After Ctrl-C in between, loading it again is harmless."""
@@ -213,7 +222,7 @@ class BlockingReader(BlockingHandle[R], Generic[R, U]):
         """Ends the iteration after the current event. Any thread or signal handler can call it."""
         self._inner.stop()
 
-    def __iter__(self) -> Self:
+    def __iter__(self) -> Iterator[Event[U]]:
         self._inner._check_open()
         return self
 

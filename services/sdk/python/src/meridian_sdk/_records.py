@@ -22,21 +22,16 @@ _MAGIC = 2
 NO_PRODUCER = (-1, -1, -1)
 
 
-class _Varints(dict[int, bytes]):
-    """Zigzag varints by value. Small values are cached."""
-
-    def __missing__(self, number: int) -> bytes:
-        rest, encoded = (number << 1) ^ (number >> 63), bytearray()
-        while rest > 0x7F:
-            encoded.append(rest & 0x7F | 0x80)
-            rest >>= 7
-        result = bytes([*encoded, rest])
-        if -1 <= number < 8192:
-            self[number] = result
-        return result
+def varint(number: int) -> bytes:
+    """Encodes a zigzag varint."""
+    rest, encoded = (number << 1) ^ (number >> 63), b""
+    while rest > 0x7F:
+        encoded += (rest & 0x7F | 0x80).to_bytes(1, "big")
+        rest >>= 7
+    return encoded + rest.to_bytes(1, "big")
 
 
-VARINTS = _Varints()
+_SMALL = {number: varint(number) for number in range(-1, 4096)}
 
 
 def read_varint(data: bytes, at: int) -> tuple[int, int]:
@@ -53,16 +48,23 @@ def read_varint(data: bytes, at: int) -> tuple[int, int]:
 def encode_record(index: int, time_delta: int, key: bytes | None, value: bytes | None, headers: Headers) -> bytes:
     tail = b"\0"
     if headers:
-        parts = [VARINTS[len(headers)]]
-        for name, content in headers:
-            text = name.encode()
-            parts += (VARINTS[len(text)], text, VARINTS[-1 if content is None else len(content)], content or b"")
-        tail = b"".join(parts)
-    key_size = b"\1" if key is None else VARINTS[len(key)]
-    value_size = b"\1" if value is None else VARINTS[len(value)]
-    head = b"".join((b"\0", VARINTS[time_delta], VARINTS[index], key_size, key or b"", value_size))
-    value = value or b""
-    return b"".join((VARINTS[len(head) + len(value) + len(tail)], head, value, tail))
+        tail = varint(len(headers)) + b"".join([_sized(name.encode()) + _sized(content) for name, content in headers])
+    key_size, value_size = -1 if key is None else len(key), -1 if value is None else len(value)
+    body = b"".join((
+        b"\0",
+        _SMALL[time_delta] if time_delta in _SMALL else varint(time_delta),
+        _SMALL[index] if index < 4096 else varint(index),
+        _SMALL[key_size] if key_size < 4096 else varint(key_size),
+        key or b"",
+        _SMALL[value_size] if value_size < 4096 else varint(value_size),
+        value or b"",
+        tail,
+    ))  # fmt: skip
+    return (_SMALL[size] if (size := len(body)) < 4096 else varint(size)) + body
+
+
+def _sized(data: bytes | None) -> bytes:
+    return b"\1" if data is None else (_SMALL.get(len(data)) or varint(len(data))) + data
 
 
 def encode_batch(
@@ -75,11 +77,6 @@ def encode_batch(
     fields = _FIELDS.pack(CODECS.index(codec), len(records) - 1, first_time, last_time, *producer, len(records))
     checksum = google_crc32c.extend(google_crc32c.value(fields), content)
     return b"".join((_PREFIX.pack(0, _HEADER_BYTES - 12 + len(content), -1, _MAGIC, checksum), fields, content))
-
-
-def producer_of(batch: bytes) -> tuple[int, ...]:
-    """Returns the producer's ID and epoch, and the sequence number."""
-    return _FIELDS.unpack_from(batch, _PREFIX.size)[4:7]
 
 
 def decode_batch(batch: bytes, lane: Lane, base_offset: int) -> list[RawEvent]:

@@ -9,7 +9,7 @@ from typing import Any
 
 from . import proto
 from ._cluster import Cluster
-from ._records import VARINTS, read_varint
+from ._records import read_varint, varint
 from ._runtime import Waiter
 from .errors import DecodeError, MeridianError, PublishError
 from .events import RawEvent
@@ -47,7 +47,7 @@ class Encoder:
         if schema.message_name:
             request = proto.GetSchemaRequest(tenant=tenant, subject=self._subject, id=version.id, serialized=True)
             indexes = _message_indexes((await self._cluster.call(request)).schema.text, schema.message_name)
-            prefix += b"\0" if indexes == [0] else b"".join(VARINTS[number] for number in (len(indexes), *indexes))
+            prefix += b"\0" if indexes == [0] else b"".join(map(varint, (len(indexes), *indexes)))
         self._prefix = prefix
 
     async def _resolve(self, tenant: str, subject: str, text: str, imports: Sequence[Reference]) -> proto.SchemaVersion:

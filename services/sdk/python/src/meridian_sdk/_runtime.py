@@ -51,6 +51,8 @@ class IoThread:
     def __init__(self) -> None:
         # Unlike epoll and kqueue, poll has no kernel state that a forked child would share.
         self.loop = asyncio.SelectorEventLoop(getattr(selectors, "PollSelector", selectors.SelectSelector)())
+        # Freeing a large block raises glibc's mmap and trim thresholds. Otherwise each batch causes page faults.
+        bytes(4 << 20)
         self.is_inherited = False
         # Strong references, so that an unreferenced client is still flushed at exit.
         self.clients: set[Resource] = set()

@@ -203,7 +203,7 @@ class Sender(Resource):
             # Let heartbeats and other publishers run.
             await asyncio.sleep(0)
         elif not (is_idle and self.is_closed):
-            pauses = [each.resume_at - now for each in outbox.partitions if each.resume_at and each.resume_at > now]
+            pauses = [left for each in outbox.partitions if (left := each.next_deadline() - now) > 0]
             await call.wakeup.wait(min([1, *pauses]))
             if is_idle:
                 outbox.progress_at = running_time()

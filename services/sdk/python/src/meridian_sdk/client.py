@@ -85,7 +85,7 @@ class AsyncClient(AsyncHandle):
             scope.tenant = await self._waiter.run(self._cluster.tenant())
         return await self._waiter.run(self._cluster.call(copy))
 
-    async def create_stream(self, name: str, partitions: int = 1, **settings: Any) -> proto.Stream:
+    async def create_stream(self, /, name: str, partitions: int = 1, **settings: Any) -> proto.Stream:
         """Creates a stream, unless it exists with the same settings: the fields of `proto.StreamSettings`."""
         wanted = proto.StreamSettings(partitions=partitions, **settings)
         return (await self.call(proto.CreateStreamRequest(stream=proto.StreamRef(stream=name), settings=wanted))).stream
@@ -101,7 +101,7 @@ class AsyncClient(AsyncHandle):
             pages.append(await self.call(proto.ListStreamsRequest(page_token=pages[-1].next_page_token)))
         return [stream for page in pages for stream in page.streams]
 
-    async def update_stream(self, name: str, **settings: Any) -> proto.Stream:
+    async def update_stream(self, /, name: str, **settings: Any) -> proto.Stream:
         """Changes the given fields of `proto.StreamSettings`, and keeps the others. None clears a field."""
         changes, stream = proto.StreamSettings(**settings), await self.get_stream(name)
         for field in settings:
@@ -128,7 +128,7 @@ class AsyncClient(AsyncHandle):
 
         await self._waiter.run(self._cluster.retry(attempt))
 
-    async def put_queue(self, stream: str, queue: str, **settings: Any) -> proto.QueueSettings:
+    async def put_queue(self, /, stream: str, queue: str, **settings: Any) -> proto.QueueSettings:
         """Creates a queue, or replaces its settings: the fields of `proto.QueueSettings`."""
         reference, wanted = proto.StreamRef(stream=stream), proto.QueueSettings(**settings)
         return (await self.call(proto.PutQueueRequest(stream=reference, group=queue, settings=wanted))).settings

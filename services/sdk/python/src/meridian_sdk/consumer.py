@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Generic
 
@@ -107,6 +108,19 @@ class AsyncConsumer(AsyncReader[T], Resource):
 
 class Consumer(BlockingReader["AsyncConsumer[T]", T], Generic[T]):
     """The blocking form of `AsyncConsumer`."""
+
+    def __iter__(self) -> Iterator[Event[T]]:
+        self._inner._check_open()
+        return self._iterate(self._inner)
+
+    def _iterate(self, inner: AsyncConsumer[T]) -> Iterator[Event[T]]:
+        while event := next(self, None):
+            yield event
+            # This inlines `_take`, which saves two calls per event.
+            while inner._events and not (inner._decoder or inner._is_stopped or inner._io.is_inherited):
+                buffered = inner._events.pop()
+                inner._progress.delivered = buffered.offset + 1
+                yield buffered
 
     @property
     def cursor(self) -> str | None:

@@ -469,7 +469,7 @@ for _enum in _FILE.enum_types_by_name.values():
 
 # The path and the response type of the unary call that takes each request type.
 METHODS = {
-    globals()[_method.input_type.name]: (f"/{_service.full_name}/{_method.name}", globals()[_method.output_type.name])
+    globals()[_rpc.input_type.name]: (f"/{_service.full_name}/{_rpc.name}", globals()[_rpc.output_type.name])
     for _service in _FILE.services_by_name.values()
-    for _method in _service.methods
+    for _rpc in _service.methods
 }

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import time
+from collections import deque
 from collections.abc import Callable, Generator, Iterable, Mapping
 from functools import partial
 from typing import Any, Generic, TypedDict
@@ -17,7 +18,7 @@ from ._compression import Compression
 from ._handle import AsyncHandle, BlockingHandle, blocking
 from ._partition import Batch
 from ._registry import Encoder
-from ._runtime import IoThread, Waiter, call_soon, drive
+from ._runtime import IoThread, Waiter, call_soon, drive, log
 from ._sender import PublisherConfig, Sender
 from .errors import ClosedError, MeridianError, PublishError
 from .events import Ack, Headers
@@ -99,19 +100,38 @@ class Delivery:
 
     def add_done_callback(self, callback: Callable[[Delivery], object]) -> None:
         """Calls a function with this delivery when it is done: on the caller's event loop, or else in a thread."""
-        self._io.check_process()
+        batch, loop = self._batch, asyncio._get_running_loop()
+        if (waiting := batch.callbacks.get(loop)) is not None and not self._io.is_inherited:
+            waiting.append((callback, self))
+            if batch.outcome is None:
+                return
+        else:
+            self._io.check_process()
+            batch.callbacks.setdefault(loop, deque()).append((callback, self))
+        _schedule_callbacks(self._io, batch, loop)
+
+
+def _schedule_callbacks(io: IoThread, batch: Batch, loop: asyncio.AbstractEventLoop | None) -> None:
+    """Runs a batch's callbacks once it has an outcome. They cross threads together, which is much faster."""
+    run = partial(_run_callbacks, io, batch, loop)
+    batch.settled.add_done_callback(lambda _: call_soon(loop, run) if loop else io.callbacks.put(run))
+
+
+def _run_callbacks(io: IoThread, batch: Batch, loop: asyncio.AbstractEventLoop | None) -> None:
+    waiting, has_moved = batch.callbacks[loop], isinstance(batch.outcome, list)
+    while waiting:
+        callback, delivery = waiting.popleft()
+        if has_moved:
+            (moved := delivery._locate()[0]).callbacks.setdefault(loop, deque()).append((callback, delivery))
+            _schedule_callbacks(io, moved, loop)
+            # A `flush` may already be waiting for this thread.
+            if moved.outcome is not None:
+                _run_callbacks(io, moved, loop)
+            continue
         try:
-            dispatch: Callable[[Any], object] = partial(call_soon, asyncio.get_running_loop())
-        except RuntimeError:
-            dispatch = self._io.callbacks.put
-
-        def on_settled(_: object = None) -> None:
-            if self.done():
-                dispatch(partial(callback, self))
-            else:
-                self._locate()[0].settled.add_done_callback(on_settled)
-
-        on_settled()
+            callback(delivery)
+        except Exception:
+            log.exception("a delivery callback failed")
 
 
 def _to_bytes(name: str, data: object) -> bytes | None:

@@ -3,13 +3,13 @@ import { defineConfig } from 'eslint/config';
 import ts from 'typescript-eslint';
 
 export default defineConfig(
-  { ignores: ['dist', 'src/gen', 'test/gen'] },
+  { ignores: ['**/dist', '**/gen'] },
   js.configs.recommended,
   { languageOptions: { globals: { Buffer: false, console: false, performance: false, process: false, URL: false } } },
   {
     files: ['**/*.ts'],
     extends: [ts.configs.strictTypeChecked],
-    languageOptions: { parserOptions: { projectService: true } },
+    languageOptions: { parserOptions: { project: true, tsconfigRootDir: import.meta.dirname } },
     rules: {
       '@typescript-eslint/no-confusing-void-expression': 'off',
       '@typescript-eslint/restrict-template-expressions': ['error', { allowNumber: true }],
@@ -20,5 +20,5 @@ export default defineConfig(
     },
   },
   // Byte loops index within bounds that the compiler cannot prove, and tests fail on a missing element anyway.
-  { files: ['src/format/{hash,lz4}.ts', 'test/**/*.ts'], rules: { '@typescript-eslint/no-non-null-assertion': 'off' } },
+  { files: ['**/format/{hash,lz4}.ts', '**/test/*.ts'], rules: { '@typescript-eslint/no-non-null-assertion': 'off' } },
 );

@@ -22,7 +22,8 @@ if_changed() {
     sum=$(find "$@" -name gen -prune -o -type f -print0 | sort -z | xargs -0 cksum | cksum)
     [[ -f $stamp && $(<"$stamp") == "$sum" ]] && return
     rm -f "$stamp"
-    "$action" >&2
+    # A larger young generation saves the compiler and the linter much garbage collection.
+    NODE_OPTIONS="${NODE_OPTIONS:-} --max-semi-space-size=128" "$action" >&2
     echo "$sum" >"$stamp"
 }
 
@@ -32,11 +33,12 @@ compile() {
     rm -rf dist test/gen
     buf generate
     node tools/reasons.js >src/gen/reasons.ts
-    # The second build checks the types.
-    tsc -p tsconfig.cjs.json
-    echo '{ "type": "commonjs" }' >dist/cjs/package.json
     node tools/examples.js
     tsc
+    # The CommonJS build only translates the syntax, and reuses the declarations of the first build.
+    tsc -p tsconfig.cjs.json
+    echo '{ "type": "commonjs" }' >dist/cjs/package.json
+    (cd dist/esm && find src -name '*.d.ts' | tar -cf - -T -) | tar -xf - -C dist/cjs
 }
 
 build() {
@@ -51,8 +53,7 @@ build() {
 
 lint() {
     prettier --log-level warn --config .prettierrc.json --check . "$bench"/*.js
-    eslint --max-warnings 0 .
-    (cd "$bench" && eslint --max-warnings 0 --config "$OLDPWD/eslint.config.js" .)
+    (cd "$root" && eslint --max-warnings 0 --config "$OLDPWD/eslint.config.js" "$OLDPWD" "$bench")
 }
 
 print_command() { node -p 'JSON.stringify([process.execPath, process.argv[1]])' "$1"; }

@@ -6,6 +6,7 @@ import { setImmediate } from 'node:timers/promises';
 
 const MAX_STEP_MS = 1000;
 const MAX_BUSY_MS = 20;
+const PAUSE_CHECK_MS = 250;
 export const DAY_MS = 86_400_000;
 
 let skew = Date.now() - performance.now();
@@ -42,6 +43,16 @@ export class Timer {
   stop(): void {
     clearTimeout(this.#handle);
   }
+}
+
+/** Returns the result of some work, and the longest time for which the process was paused during it. */
+export async function measurePause<T>(work: () => Promise<T>): Promise<[result: T, pauseMs: number]> {
+  let [tickedAt, pauseMs] = [now(), 0];
+  const tick = () => ([tickedAt, pauseMs] = [now(), Math.max(pauseMs, now() - tickedAt - PAUSE_CHECK_MS)]);
+  const handle = setInterval(tick, PAUSE_CHECK_MS).unref();
+  const result = await work().finally(() => clearInterval(handle));
+  tick();
+  return [result, pauseMs];
 }
 
 /** Waits for the given time, or until the signal aborts. */

@@ -201,6 +201,26 @@ for (const reason of ['HANDLING_TOO_LONG', 'LEASE_LOST']) {
   });
 }
 
+test('a worker gives back an event whose response waited for longer than its lease', async (t) => {
+  const { client, control, fill } = await setUp(t);
+  await fill('a');
+  const [stop, realNow, log] = [new AbortController(), Date.now, [] as string[]];
+  control.fault = (method) => {
+    if (method === 'Receive' && log.length === 0) t.mock.method(Date, 'now', () => realNow() + 3_600_000);
+    if (method === 'Receive' || method === 'Settle') log.push(method);
+    return false;
+  };
+  const handle = ({ tries }: Job) => {
+    log.push(`attempt ${tries}`);
+    stop.abort();
+  };
+  await client.work('s', 'q', handle, { signal: stop.signal, concurrency: 1 });
+  assert.deepEqual(
+    log.filter((entry) => entry !== 'Receive'),
+    ['Settle', 'attempt 1', 'Settle'],
+  );
+});
+
 test('an undecodable event is never skipped silently', async (t) => {
   const { client, server, fill } = await setUp(t);
   const schema = jsonSchema<{ n: number }>({ type: 'object' });

@@ -4,6 +4,7 @@
 
 import { randomUUID } from 'node:crypto';
 import { hostname } from 'node:os';
+import { setImmediate } from 'node:timers/promises';
 import { MAX_POLL_WAIT_MS, MIN_POLL_TIME_MS } from '../consume/membership.js';
 import { StallLog } from '../consume/subscription.js';
 import {
@@ -20,7 +21,7 @@ import { type ConsumedEvent, eventOf, laneOf } from '../event.js';
 import { type LeasedEvent, QueueService } from '../gen/meridian/v1/queues_pb.js';
 import type { RequestOf, ResponseOf } from '../net/call.js';
 import { type Cluster, type Node, PROGRESS_TIMEOUT_MS, RegionPin, Retrier } from '../net/cluster.js';
-import { DAY_MS, Notifier, now, sleep, Timer, yieldIfBusy } from '../time.js';
+import { DAY_MS, measurePause, Notifier, now, sleep, Timer, yieldIfBusy } from '../time.js';
 import { withTrace } from '../tracing.js';
 import { DecodeError, Deserializer, type SchemaOptions } from '../typed/registry.js';
 import { type Job, type Outcome, outcomeOfError, RejectJob, UNTRIED } from './job.js';
@@ -53,6 +54,14 @@ export interface WorkerOptions<V = Buffer> extends SchemaOptions<V> {
 
 /** Processes one event. Returning acknowledges it, and throwing retries it. */
 export type Handler<V = Buffer> = (job: Job<V>) => unknown;
+
+interface Lease {
+  readonly id: Uint8Array;
+  readonly ms: number;
+  renewedAt: number;
+  /** The time at which the worker stops extending the lease. */
+  deadline: number;
+}
 
 export class Worker<V> {
   readonly #concurrency: number;
@@ -121,22 +130,26 @@ export class Worker<V> {
     while (!this.#isStopping) {
       if (this.#running >= this.#concurrency) {
         await this.#changed.wait();
+        // Handlers that finish in the same turn of the event loop share the next call.
+        await setImmediate();
         continue;
       }
       const startedAt = now();
-      const { events, region, stalled } = await this.#call(receive, request, signal);
+      const [{ events, region, stalled }, pauseMs] = await measurePause(() => this.#call(receive, request, signal));
       this.#pin.region = region || this.#pin.region;
       stalls.report(stalled);
-      for (const event of events) void this.#process(event, now());
+      // The response may have waited in the socket for the whole pause, while its leases were running.
+      for (const event of events) void this.#process(event, now() - pauseMs);
       if (events.length === 0 && now() - startedAt < MIN_POLL_TIME_MS) await sleep(MIN_POLL_TIME_MS, signal);
     }
   }
 
-  async #process(leased: LeasedEvent, receivedAt: number): Promise<void> {
+  async #process(leased: LeasedEvent, renewedAt: number): Promise<void> {
     this.#running++;
     const [lost, finished] = [new AbortController(), new AbortController()];
-    const lease = { deadline: receivedAt + this.#maxHandlingMs };
-    void this.#keepLease(leased, receivedAt, lease, lost, finished.signal);
+    const ms = Math.max(Number(leased.leaseMs), MIN_LEASE_MS);
+    const lease = { id: leased.lease, ms, renewedAt, deadline: now() + this.#maxHandlingMs };
+    void this.#keepLease(lease, lost, finished.signal);
     let outcome = UNTRIED;
     try {
       if (!leased.event) throw protocolError('the lease has no event');
@@ -149,7 +162,8 @@ export class Worker<V> {
         if (event instanceof DecodeError) throw new RejectJob(event.message);
         return this.handler({ ...event, tries: leased.tries, signal: lost.signal, extend });
       };
-      if (!this.#isStopping && !lost.signal.aborted) outcome = await this.#outcomeOf(raw, handle);
+      const isExtendable = !lost.signal.aborted && now() - lease.renewedAt < (2 * lease.ms) / 3;
+      if (isExtendable && !this.#isStopping) outcome = await this.#outcomeOf(raw, handle);
     } catch (error) {
       this.#fail(error);
     }
@@ -173,26 +187,20 @@ export class Worker<V> {
   }
 
   /** Extends a lease whenever a third of it has passed, which leaves time for two more attempts. */
-  async #keepLease(
-    leased: LeasedEvent,
-    renewedAt: number,
-    limit: { deadline: number },
-    lost: AbortController,
-    finished: AbortSignal,
-  ) {
-    const leaseMs = Math.max(Number(leased.leaseMs), MIN_LEASE_MS);
+  async #keepLease(lease: Lease, lost: AbortController, finished: AbortSignal): Promise<void> {
     const abort = (reason: string, message: string) => lost.abort(new MeridianError(reason, message));
     for (let isExtending = false; !lost.signal.aborted;) {
-      await sleep(Math.min(leaseMs / 6, limit.deadline - now(), 1000), finished);
+      await sleep(Math.min(lease.ms / 6, lease.deadline - now(), 1000), finished);
       const time = now();
       if (finished.aborted) return;
-      if (time >= limit.deadline) return abort('HANDLING_TOO_LONG', 'the handler exceeded maxHandlingMs');
-      if (time >= renewedAt + leaseMs) return abort('LEASE_LOST', 'the lease expired before it could be extended');
-      if (isExtending || time < renewedAt + leaseMs / 3) continue;
+      if (time >= lease.deadline) return abort('HANDLING_TOO_LONG', 'the handler exceeded maxHandlingMs');
+      if (time >= lease.renewedAt + lease.ms)
+        return abort('LEASE_LOST', 'the lease expired before it could be extended');
+      if (isExtending || time < lease.renewedAt + lease.ms / 3) continue;
       isExtending = true;
-      void this.#settle(leased.lease, { case: 'extendMs', value: BigInt(leaseMs) }).then((error) => {
+      void this.#settle(lease.id, { case: 'extendMs', value: BigInt(lease.ms) }).then((error) => {
         isExtending = false;
-        if (!error) renewedAt = time;
+        if (!error) lease.renewedAt = time;
         else if (error.reason === 'LEASE_LOST' && !finished.aborted) lost.abort(error);
       });
     }
@@ -208,6 +216,8 @@ export class Worker<V> {
 
   async #settleLoop(): Promise<void> {
     this.#isSettling = true;
+    // Outcomes of the same turn of the event loop share a call.
+    await setImmediate();
     while (this.#unsent.length > 0) {
       const batch = this.#unsent.splice(0, MAX_EVENTS_PER_CALL);
       const settlements = batch.map(({ lease, outcome }) => ({ lease, outcome }));

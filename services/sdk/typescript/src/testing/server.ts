@@ -90,7 +90,7 @@ export class MemoryServer {
       const handle = async (message: Buffer) => {
         const handler = this.#handlers[method.localName as keyof AllHandlers];
         if (!handler) throw new MeridianError('FOREIGN', `the in-memory bus does not implement ${method.name}`);
-        const handled = handler(fromBinary(method.input, message) as never, responder as Responder<unknown>);
+        const handled = handler(fromBinary(method.input, message) as never, responder);
         this.#changed.notify();
         await handled;
       };

@@ -13,7 +13,11 @@ QUEUE = "jobs"
 KEYS = 16
 SEND_INTERVAL = 0.05
 # The publisher stops at this backlog, so that recovery from a long fault stays short.
-MAX_PENDING_EVENTS = 100
+MAX_PENDING_EVENTS = 40
+# The publisher slows down while the queue, the slowest reader, lags by more events than this. Otherwise the backlog
+# grows without limit on a busy machine. It must not stop, because a killed region can hold back that many events.
+MAX_QUEUE_LAG = 20
+SLOW_SEND_INTERVAL = 1
 
 
 class Workload:
@@ -46,7 +50,8 @@ class Workload:
         while True:
             if self.is_sending and publisher.is_ready and publisher.sent - len(publisher.outcomes) < MAX_PENDING_EVENTS:
                 publisher.send_numbered(KEYS)
-            await asyncio.sleep(SEND_INTERVAL)
+            lag = len(self.acknowledged(self.first_number) - self.queue.handled)
+            await asyncio.sleep(SLOW_SEND_INTERVAL if lag > MAX_QUEUE_LAG else SEND_INTERVAL)
 
     def acknowledged(self, first: int) -> set[int]:
         return {n for n, outcome in self.publisher.outcomes.items() if n >= first and outcome["op"] == "ack"}

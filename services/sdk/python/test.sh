@@ -76,7 +76,7 @@ generate)
     ;;
 package)
     build_wheel "$out"
-    "$python" -m pdoc --no-show-source --output-directory "$out/docs" meridian_sdk meridian_sdk.testing
+    "$python" tools/reference.py "$out/docs"
     ;;
 install)
     : "${MERIDIAN_BIN:?run this by make}"

@@ -7,7 +7,19 @@ from itertools import islice
 import pytest
 from support import DEADLINE, fill, until, values
 
-from meridian_sdk import DecodeError, GapError, Json, Lane, Reject, UnreachableError, _cursor, _membership, group, proto
+from meridian_sdk import (
+    DecodeError,
+    GapError,
+    Json,
+    Lane,
+    Reject,
+    UnreachableError,
+    _cursor,
+    _leases,
+    _membership,
+    group,
+    proto,
+)
 from meridian_sdk._records import NO_PRODUCER, encode_batch, encode_record
 from meridian_sdk.events import lane_message
 
@@ -182,6 +194,20 @@ def test_failing_handler_is_retried_and_then_dead_lettered(fake, client, caplog)
     assert sorted(attempts) == [(b"ok", 1), (b"raises", 1), (b"raises", 2), (b"rejected", 1)]
     assert sorted(values(fake.events("s.q.dead"))) == [b"raises", b"rejected"]
     assert "a bug in the handler" in caplog.text
+
+
+def test_event_that_was_leased_before_a_sleep_is_given_back(client, intercept, monkeypatch):
+    fill(client, "s", "a")
+    clock, settlements, worker = _leases.elapsed_time, [], client.queue_worker("s", "q")
+
+    def sleep_once(request, forward):
+        monkeypatch.setattr(_leases, "elapsed_time", lambda: clock() + 3600)
+        return forward()
+
+    intercept(proto.ReceiveRequest, sleep_once)
+    intercept(proto.SettleRequest, lambda request, forward: settlements.extend(request.settlements) or forward())
+    worker.run(lambda _: worker.stop())
+    assert [(each.give_back.untried, each.done) for each in settlements] == [(True, False), (False, True)]
 
 
 def test_overdue_handler_is_cancelled_and_retried(fake, client):

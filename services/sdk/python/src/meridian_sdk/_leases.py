@@ -140,6 +140,7 @@ class Leases(Resource):
                 await self._can_receive.wait()
                 continue
             self._request.max_events, started_at = min(free, _MAX_EVENTS_PER_CALL), running_time()
+            slept_before = elapsed_time() - started_at
             call = self._cluster.io.spawn(self._call(retries, self._request))
             call.add_done_callback(lambda _: self._can_receive.set())
             try:
@@ -152,15 +153,17 @@ class Leases(Resource):
             finally:
                 call.cancel()
             self._request.region, stalls = response.region, report_stalls(stalls, list(response.stalled))
+            # If the process slept, the response may have waited in the socket until its leases expired.
+            is_stale = elapsed_time() - running_time() - slept_before > 0.5
             for leased in response.events:
                 self._running += 1
-                self._jobs.add(task := self._cluster.io.spawn(self._process(leased, launch)))
+                self._jobs.add(task := self._cluster.io.spawn(self._process(leased, launch, is_stale)))
                 task.add_done_callback(self._jobs.discard)
             if not response.events and running_time() - started_at < 0.1:
                 # Avoid a busy loop if the node does not long-poll.
                 await asyncio.sleep(0.1)
 
-    async def _process(self, leased: proto.LeasedEvent, launch: Launch) -> None:
+    async def _process(self, leased: proto.LeasedEvent, launch: Launch, is_stale: bool) -> None:
         event = leased.event
         key, value = event.key if event.HasField("key") else None, event.value if event.HasField("value") else None
         headers = tuple((each.key, each.value if each.HasField("value") else None) for each in event.headers)
@@ -168,7 +171,7 @@ class Leases(Resource):
         job.tries = leased.tries
         job.extend(self._config.max_handling)
         try:
-            outcome = untried() if self.is_stopping else await self._hold(leased, job, *launch(job))
+            outcome = untried() if self.is_stopping or is_stale else await self._hold(leased, job, *launch(job))
         finally:
             self._running -= 1
             self._can_receive.set()

@@ -4,7 +4,8 @@ import { connect } from '../../../services/sdk/typescript/dist/esm/src/index.js'
 
 export async function publish({ address, stream, phases, eventOf, onAck }) {
   const client = await connect({ endpoints: address });
-  const publisher = await client.publisher(stream, { compression: 'none', memoryBytes: 16 << 20 });
+  // The same amount of unacknowledged data as in kafka.js.
+  const publisher = await client.publisher(stream, { compression: 'none', memoryBytes: 8 << 20 });
   for (const [first, end] of phases) {
     for (let i = first; i < end; i++) {
       await publisher.ready();

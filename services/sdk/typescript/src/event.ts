@@ -108,6 +108,8 @@ export function laneOf(lane: LaneMessage | undefined): Lane {
   return { streamId: lane.streamId, partition: lane.partition, region, incarnation };
 }
 
+export const headerOf = ({ key, value }: StoredEvent['headers'][0]): Header => [key, asBuffer(value)];
+
 export function eventOf(lane: Lane, hlc: bigint, stored: StoredEvent): ConsumedEvent {
   return {
     lane,
@@ -116,7 +118,7 @@ export function eventOf(lane: Lane, hlc: bigint, stored: StoredEvent): ConsumedE
     timestamp: Number(stored.timestampMs),
     key: asBuffer(stored.key),
     value: asBuffer(stored.value),
-    headers: stored.headers.map((header) => [header.key, asBuffer(header.value)]),
+    headers: stored.headers.map(headerOf),
   };
 }
 

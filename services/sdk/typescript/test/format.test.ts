@@ -5,9 +5,13 @@ import { readdirSync, readFileSync, writeFileSync } from 'node:fs';
 import { join } from 'node:path';
 import { test } from 'node:test';
 import { gunzipSync } from 'node:zlib';
+import { create, toBinary } from '@bufbuild/protobuf';
+import { eventOf, laneOf } from '../src/event.js';
 import { BatchBuilder, codecOf, type Compression, readRecords } from '../src/format/batch.js';
 import { crc32c, partitionForKey } from '../src/format/hash.js';
 import { laneKey, Position } from '../src/format/position.js';
+import { decodeResponse } from '../src/format/response.js';
+import { EventsSchema, SubscribeResponseSchema } from '../src/gen/meridian/v1/events_pb.js';
 import { FrameDecoder } from '../src/net/http2.js';
 import { PACKAGE_DIR } from './support.js';
 
@@ -99,6 +103,32 @@ test('a cursor keeps offsets above 2^53, and detects any corrupt byte', () => {
     });
     assert.throws(() => Position.decode(data.subarray(0, at)), { reason: 'BAD_CURSOR' });
   }
+});
+
+test('events are decoded as by the generated code, and unknown fields are skipped', () => {
+  const events = records.map(({ key, value, headers, timestamp }, index) => ({
+    offset: index ? 2n ** 63n + BigInt(index) : 0n,
+    timestampMs: BigInt(timestamp),
+    key: key ?? undefined,
+    value: value ?? undefined,
+    headers: headers.map(([name, data]) => ({ key: String(name), value: data ?? undefined })),
+  }));
+  const value = create(EventsSchema, {
+    lane: { streamId: 7n, origin: { region: 1 } },
+    hlc: 2n ** 60n,
+    creditBytes: 9n,
+    events,
+  });
+  const message = create(SubscribeResponseSchema, { response: { case: 'events', value } });
+  for (const part of [message, value, ...value.events])
+    part.$unknown = [{ no: 99, wireType: 2, data: Buffer.of(1, 8) }];
+  const response = decodeResponse(Buffer.from(toBinary(SubscribeResponseSchema, message)));
+  assert.ok(response.case === 'events');
+  assert.equal(response.value.creditBytes, 9n);
+  assert.deepEqual(
+    [...response.value],
+    value.events.map((event) => eventOf(laneOf(value.lane), value.hlc, event)),
+  );
 });
 
 test('gRPC messages survive any split into chunks', () => {

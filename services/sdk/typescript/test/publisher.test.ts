@@ -43,6 +43,18 @@ test('a batch is resent unchanged, and later events stay behind it', async (t) =
   );
 });
 
+test('events stay intact when batches reuse their buffers', async (t) => {
+  const { client, values } = await setUp(t);
+  const publisher = await client.publisher('s', { batchBytes: 1000, memoryBytes: 8000 });
+  const all = Array.from({ length: 200 }, (_, n) => `${n},`.repeat(n % 50 ? n % 70 : 500));
+  for (const value of all) {
+    await publisher.ready();
+    void publisher.publish({ value });
+  }
+  await publisher.flush();
+  assert.deepEqual(values(), all);
+});
+
 test('a failure says whether an earlier attempt may have stored the event', async (t) => {
   const { client, control } = await setUp(t);
   const [publisher, batches] = [await client.publisher('s'), [] as Buffer[]];

@@ -1,7 +1,7 @@
 // Implements the consumer that reads a whole stream and tracks its own cursor.
 
 import { closedError, MeridianError } from '../errors.js';
-import { type ConsumedEvent, eventOf, laneOf } from '../event.js';
+import { type ConsumedEvent, laneOf } from '../event.js';
 import { laneKey, Position } from '../format/position.js';
 import type { Cluster } from '../net/cluster.js';
 import { holdProcess, onAbort, yieldIfBusy } from '../time.js';
@@ -74,13 +74,11 @@ export class Consumer<V = Buffer> implements AsyncIterable<ConsumedEvent<V>> {
           for (const [key, next] of Position.decode(value.cursor).offsets) position.advance(key, next);
           if (value.caughtUp && this.options.untilCaughtUp) return;
         } else if (kind === 'events') {
-          const lane = laneOf(value.lane);
-          const key = laneKey(lane);
-          for (const stored of value.events) {
+          const key = laneKey(value.lane);
+          for (const raw of value) {
             const pause = yieldIfBusy();
             if (pause) await pause;
             if (signal.aborted) return;
-            const raw = eventOf(lane, value.hlc, stored);
             const event = this.#reader.deserializer
               ? await this.#reader.decode(raw, signal)
               : (raw as ConsumedEvent<V>);

@@ -1,7 +1,7 @@
 // Implements the API and the event loop of a consumer group member.
 
 import { closedError, hasReason, inRange, MeridianError, messageOf, settingsError, unreachable } from '../errors.js';
-import { type ConsumedEvent, eventOf, laneOf } from '../event.js';
+import { type ConsumedEvent, laneOf } from '../event.js';
 import { laneKey, partitionOf, Position } from '../format/position.js';
 import { GroupScope } from '../gen/meridian/v1/groups_pb.js';
 import type { CallOptions, Cluster } from '../net/cluster.js';
@@ -164,7 +164,7 @@ export class GroupConsumer<V = Buffer> implements AsyncIterable<GroupEvent<V>> {
       for await (const { case: kind, value } of this.#reader.responses(select, signal)) {
         if (kind === 'mark') for (const [key, next] of Position.decode(value.cursor).offsets) pass(key, next);
         if (kind !== 'events' && kind !== 'gap') continue;
-        const lane = laneOf(value.lane);
+        const lane = kind === 'gap' ? laneOf(value.lane) : value.lane;
         const [key, held] = [laneKey(lane), partitions.get(lane.partition)];
         if (!held) continue;
         if (kind === 'gap') {
@@ -172,10 +172,9 @@ export class GroupConsumer<V = Buffer> implements AsyncIterable<GroupEvent<V>> {
           pass(key, value.next);
           continue;
         }
-        for (const stored of value.events) {
+        for (const raw of value) {
           const pause = yieldIfBusy();
           if (pause) await pause;
-          const raw = eventOf(lane, value.hlc, stored);
           const event = this.#reader.deserializer ? await this.#reader.decode(raw, signal) : (raw as ConsumedEvent<V>);
           // After a suspend or a blocked event loop, the partition may already have another owner.
           const time = now();

@@ -4,8 +4,9 @@ import { isDate } from 'node:util/types';
 import { hasReason, inRange, type Logger, MeridianError, settingsError } from '../errors.js';
 import { type ConsumedEvent, formatLane, type Lane, laneOf } from '../event.js';
 import { Position } from '../format/position.js';
+import { decodeResponse, type Response } from '../format/response.js';
 import type { StalledTransaction } from '../gen/meridian/v1/common_pb.js';
-import { EventService, type SubscribeResponse, SubscribeStart_Format } from '../gen/meridian/v1/events_pb.js';
+import { EventService, SubscribeStart_Format } from '../gen/meridian/v1/events_pb.js';
 import { type CallOptions, type Cluster, PROGRESS_TIMEOUT_MS, Retrier } from '../net/cluster.js';
 import { MAX_MESSAGE_BYTES } from '../net/http2.js';
 import { DAY_MS } from '../time.js';
@@ -36,7 +37,7 @@ export interface ReadOptions<V> extends SchemaOptions<V>, CallOptions {
   onGap?: ((gap: Gap) => void | Promise<void>) | undefined;
   /** Called for an event that does not match `schema`, which is skipped unless it throws. By default, the loop throws. */
   onUndecodable?: ((error: DecodeError) => void | Promise<void>) | undefined;
-  /** Maximum size of the events that are fetched ahead. The default is 8 MiB. */
+  /** Maximum size of the events that are fetched ahead. The default is 4 MiB. */
   prefetchBytes?: number | undefined;
   /** Time to retry while no node is reachable. The default is 2 minutes. */
   retryTimeoutMs?: number | undefined;
@@ -92,13 +93,13 @@ export class Reader<V> {
     private readonly options: ReadOptions<V>,
     readonly deserializer: Deserializer<V> | undefined,
   ) {
-    this.#creditBytes = BigInt(inRange('prefetchBytes', options.prefetchBytes ?? 8 << 20, 1, 1 << 30));
+    this.#creditBytes = BigInt(inRange('prefetchBytes', options.prefetchBytes ?? 4 << 20, 1, 1 << 30));
     this.retryTimeoutMs = inRange('retryTimeoutMs', options.retryTimeoutMs ?? PROGRESS_TIMEOUT_MS, 1, 365 * DAY_MS);
     this.#stalls = new StallLog(cluster.logger);
   }
 
   /** Yields responses until the signal aborts. `select` must resume after the responses that were yielded. */
-  async *responses(select: () => Selection, signal: AbortSignal): AsyncGenerator<SubscribeResponse['response']> {
+  async *responses(select: () => Selection, signal: AbortSignal): AsyncGenerator<Response> {
     const retrier = new Retrier(this.cluster, this.retryTimeoutMs);
     for (let missing = 0; !signal.aborted;) {
       const [node, selection] = [this.cluster.pick(), select()];
@@ -113,7 +114,7 @@ export class Reader<V> {
         };
         call.send({ request: { case: 'start', value: start } });
         for (let used = 0n; ; missing = 0) {
-          const { response } = await call.receive();
+          const response = await call.receiveWith(decodeResponse);
           // A node with damaged data still starts subscriptions, so only later responses count as progress.
           if (response.case !== 'started') retrier.succeeded(node);
           else if (selection.latestByKey && !response.value.latestByKey) {
@@ -147,7 +148,7 @@ export class Reader<V> {
     return undefined;
   }
 
-  async reportGap({ lane, first, next, reason }: Extract<SubscribeResponse['response'], { case: 'gap' }>['value']) {
+  async reportGap({ lane, first, next, reason }: Extract<Response, { case: 'gap' }>['value']) {
     const gap = { lane: laneOf(lane), first, next, reason };
     if (this.options.onGap) return this.options.onGap(gap);
     const range = `offsets ${first} to ${next - 1n} of lane ${formatLane(gap.lane)}`;

@@ -99,13 +99,11 @@ export function readRecords(batch: Buffer, firstTimestamp = Number(batch.readBig
 export class BatchBuilder {
   count = 0;
   size = HEADER_BYTES;
-  #data: Buffer;
   #firstTimestamp = 0;
   #maxTimestamp = 0;
 
-  constructor(capacity = 0) {
-    this.#data = Buffer.allocUnsafe(HEADER_BYTES + capacity);
-  }
+  /** The builder overwrites `data`, and replaces it if it is too small. */
+  constructor(public data: Buffer = Buffer.allocUnsafe(HEADER_BYTES)) {}
 
   add({ key, value, headers, timestamp }: EventRecord): void {
     if (this.count === 0) this.#firstTimestamp = timestamp;
@@ -116,12 +114,12 @@ export class BatchBuilder {
     for (const [name, data] of headers) length += fieldSize(name) + fieldSize(data);
 
     const end = this.size + varintSize(length) + length;
-    if (end > this.#data.length) {
-      const larger = Buffer.allocUnsafe(Math.max(end, 2 * this.#data.length));
-      this.#data.copy(larger, 0, 0, this.size);
-      this.#data = larger;
+    if (end > this.data.length) {
+      const larger = Buffer.allocUnsafe(Math.max(end, 2 * this.data.length));
+      this.data.copy(larger, 0, 0, this.size);
+      this.data = larger;
     }
-    const out = this.#data;
+    const out = this.data;
     let at = writeVarint(out, this.size, length);
     out[at++] = 0;
     at = writeVarint(out, writeVarint(out, at, timeDelta), this.count++);
@@ -131,12 +129,12 @@ export class BatchBuilder {
   }
 
   records(): EventRecord[] {
-    return readRecords(this.#data.subarray(0, this.size), this.#firstTimestamp);
+    return readRecords(this.data.subarray(0, this.size), this.#firstTimestamp);
   }
 
   /** Encodes the batch, which may share the builder's memory. It skips compression that saves less than 1/16. */
   build(codec: Codec, producer: Producer): Buffer {
-    const plain = this.#data.subarray(0, this.size);
+    const plain = this.data.subarray(0, this.size);
     const compressed = codec.compress(plain.subarray(HEADER_BYTES));
     const isCompressed = compressed.length < ((this.size - HEADER_BYTES) * 15) / 16;
     const batch = isCompressed ? Buffer.concat([plain.subarray(0, HEADER_BYTES), compressed]) : plain;

@@ -69,14 +69,18 @@ export class Call<M extends DescMethod> {
   }
 
   /** Returns the next response. Once the call has ended and no response is left, it throws. */
-  async receive(): Promise<ResponseOf<M>> {
+  receive(): Promise<ResponseOf<M>> {
+    return this.receiveWith((message) => fromBinary(this.method.output, message) as ResponseOf<M>);
+  }
+
+  async receiveWith<T>(decode: (message: Buffer) => T): Promise<T> {
     // A unary call succeeds only when its status arrives.
     const isUnary = this.method.methodKind === 'unary';
     while (!this.#end && (isUnary || this.#inbox.length === 0)) await this.#changed.wait();
     const message = isUnary && this.#end?.error ? undefined : this.#inbox.shift();
     if (!message) throw (this.#end?.error as Error | undefined) ?? unreachable('the node ended the call');
     try {
-      return fromBinary(this.method.output, message) as ResponseOf<M>;
+      return decode(message);
     } catch (error) {
       throw protocolError(`received a malformed ${this.method.output.name}: ${messageOf(error)}`);
     }

@@ -36,6 +36,7 @@ class Batch extends BatchBuilder {
   encoded: Buffer | undefined;
   /** Number of attempts that may have stored the batch. */
   tries = 0;
+  sends = 0;
 }
 
 class Partition {
@@ -67,6 +68,8 @@ export class Outbox {
   lastError: MeridianError | undefined;
   rejections = 0;
   #partitions: Partition[] = [];
+  /** The buffers of acknowledged batches. The garbage collector would free them late, so new batches reuse them. */
+  #spare: Buffer[] = [];
   /** The partition for events without a key, until its batch closes. */
   #sticky = 0;
   /** A pending move of all events: to more partitions or, with a cause, to another stream or region. */
@@ -116,7 +119,7 @@ export class Outbox {
       const isFull = batch?.isClosed === false;
       if (isFull) this.#rotateSticky(index);
       // After a full batch, the next one is likely to fill up too.
-      queue.push((batch = new Batch(isFull ? this.batchBytes : 0)));
+      queue.push((batch = new Batch(this.#spare.pop() ?? (isFull ? Buffer.allocUnsafe(this.batchBytes) : undefined))));
     }
     this.#append(batch, record, delivery, typeof keyed === 'number');
     this.pendingEvents++;
@@ -138,6 +141,7 @@ export class Outbox {
       batch.encoded ??= batch.build(this.codec, { ...partition.session, sequence: partition.sequence });
       [batch.isClosed, partition.isInFlight, partition.lastSentAt] = [true, true, now];
       batch.tries++;
+      batch.sends++;
       this.#rotateSticky(index);
       yield { partition: index, partitions: batch.hasKeys ? this.partitionCount : 0, batch: batch.encoded };
     }
@@ -169,6 +173,8 @@ export class Outbox {
       partition.sequence = (partition.sequence + batch.count) % 2 ** 31;
       [partition.rejections, partition.violations, partition.suspect] = [0, 0, undefined];
       [this.lastError, this.rejections] = [undefined, 0];
+      // After a retry, the socket of an earlier attempt may still be reading the buffer.
+      if (batch.sends === 1 && batch.data.length >= this.batchBytes) this.#spare.push(batch.data);
       this.#removeHead(partition);
     } else {
       throw protocolError(`the response does not acknowledge the ${batch.count} events of the batch`);
@@ -290,6 +296,7 @@ export class Outbox {
     const batch = partition.queue.shift();
     this.pendingEvents -= batch?.count ?? 0;
     this.pendingBytes -= batch?.cost ?? 0;
+    if (this.pendingEvents === 0) this.#spare = [];
   }
 
   #failHead(partition: Partition, cause: MeridianError): void {

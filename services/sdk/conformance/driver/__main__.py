@@ -29,7 +29,11 @@ def load(folder: str) -> dict[str, Json]:
 
 DELIVERY, FAILOVER, FAULTS = load("."), load("publishing"), load("faults")
 SHORT = [*DELIVERY, *FAILOVER, "basics", "interop"]
-CLUSTER_FLAGS = {"basic": ["--nodes=1"], "replicated": ["--nodes=3", "--processes", "--secure"]}
+CLUSTER_FLAGS = {
+    "basic": ["--nodes=1"],
+    "secure": ["--nodes=1", "--secure"],
+    "replicated": ["--nodes=3", "--processes", "--secure"],
+}
 
 
 class Run:

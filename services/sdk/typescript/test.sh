@@ -39,6 +39,7 @@ compile() {
     tsc -p tsconfig.cjs.json
     echo '{ "type": "commonjs" }' >dist/cjs/package.json
     (cd dist/esm && find src -name '*.d.ts' | tar -cf - -T -) | tar -xf - -C dist/cjs
+    cp "$root/LICENSE" dist
 }
 
 build() {
@@ -60,7 +61,7 @@ print_command() { node -p 'JSON.stringify([process.execPath, process.argv[1]])' 
 
 build
 case $command in
-lint) if_changed dist/.lint-stamp lint dist/.stamp eslint.config.js .prettierrc.json README.md "$bench"/*.js ;;
+lint) if_changed dist/.lint-stamp lint dist/.stamp ./*.config.js .prettierrc.json README.md "$bench"/*.js ;;
 test)
     [[ -n ${MERIDIAN_BIN:-} ]] || echo 'SKIPPED: the TypeScript client against a live cluster: MERIDIAN_BIN is not set'
     exec node --test --test-reporter=spec dist/esm/test/*.test.js

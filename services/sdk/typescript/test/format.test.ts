@@ -6,6 +6,7 @@ import { join } from 'node:path';
 import { test } from 'node:test';
 import { gunzipSync } from 'node:zlib';
 import { create, toBinary } from '@bufbuild/protobuf';
+import { WireType } from '@bufbuild/protobuf/wire';
 import { eventOf, laneOf } from '../src/event.js';
 import { BatchBuilder, codecOf, type Compression, readRecords } from '../src/format/batch.js';
 import { crc32c, partitionForKey } from '../src/format/hash.js';
@@ -121,7 +122,7 @@ test('events are decoded as by the generated code, and unknown fields are skippe
   });
   const message = create(SubscribeResponseSchema, { response: { case: 'events', value } });
   for (const part of [message, value, ...value.events])
-    part.$unknown = [{ no: 99, wireType: 2, data: Buffer.of(1, 8) }];
+    part.$unknown = [{ no: 99, wireType: WireType.LengthDelimited, data: Buffer.of(1, 8) }];
   const response = decodeResponse(Buffer.from(toBinary(SubscribeResponseSchema, message)));
   assert.ok(response.case === 'events');
   assert.equal(response.value.creditBytes, 9n);

@@ -10,6 +10,9 @@ import { HeaderSchema, type SubscribeResponse, SubscribeResponseSchema } from '.
 const [EVENTS, LANE, HLC, CREDIT_BYTES, EVENT] = [50, 10, 16, 24, 34];
 const [OFFSET, TIMESTAMP, KEY, VALUE, HEADER] = [8, 16, 26, 34, 42];
 
+// eslint-disable-next-line @typescript-eslint/no-unsafe-enum-assignment -- The reader rejects an unknown wire type.
+const skip = (reader: BinaryReader, tag: number) => reader.skip(tag & 7);
+
 /** The message `Events`. Its iterator can be used once. */
 export class Events {
   readonly lane: Lane;
@@ -28,7 +31,7 @@ export class Events {
       if (tag === LANE) lane = fromBinary(LaneSchema, reader.bytes());
       else if (tag === HLC) this.#hlc = BigInt(reader.uint64());
       else if (tag === CREDIT_BYTES) this.creditBytes = BigInt(reader.uint64());
-      else reader.skip(tag & 7);
+      else skip(reader, tag);
     }
     this.lane = laneOf(lane);
   }
@@ -56,7 +59,7 @@ export class Events {
       else if (tag === KEY) event.key = reader.bytes() as Buffer;
       else if (tag === VALUE) event.value = reader.bytes() as Buffer;
       else if (tag === HEADER) event.headers.push(headerOf(fromBinary(HeaderSchema, reader.bytes())));
-      else reader.skip(tag & 7);
+      else skip(reader, tag);
     }
     return event;
   }
@@ -68,7 +71,7 @@ export function decodeResponse(message: Buffer): Response {
   for (const reader = new BinaryReader(message); reader.pos < reader.len;) {
     const tag = reader.uint32();
     if (tag === EVENTS) return { case: 'events', value: new Events(reader.bytes()) };
-    reader.skip(tag & 7);
+    skip(reader, tag);
   }
   return fromBinary(SubscribeResponseSchema, message).response as Response;
 }

@@ -154,6 +154,7 @@
               <artifact>*:*</artifact>
               <excludes>
                 <exclude>**/*.proto</exclude>
+                <exclude>**/*.proto.bin</exclude>
                 <exclude>**/module-info.class</exclude>
                 <exclude>META-INF/io.netty.versions.properties</exclude>
                 <exclude>META-INF/native-image/**</exclude>
@@ -161,6 +162,7 @@
                 <exclude>META-INF/services/reactor.*</exclude>
                 <exclude>META-INF/maven/com.*/**</exclude>
                 <exclude>META-INF/maven/io.*/**</exclude>
+                <exclude>META-INF/maven/org.*/**</exclude>
               </excludes>
             </filter>
           </filters>

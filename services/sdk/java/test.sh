@@ -53,7 +53,7 @@ download() {
 
 build_jar() {
     rm -rf "$out/target"
-    mvn -q -B -Dtarget.dir="$out/target" package
+    mvn -q -B -Dtarget.dir="$out/target" -Dmaven.compiler.failOnWarning=true package
 }
 
 # compile DIR CLASSPATH SOURCE...
@@ -103,18 +103,13 @@ package() {
     jar cf "$1/$name-javadoc.jar" -C "$1/docs" .
 }
 
-lint() {
-    java "${quick[@]}" -cp "$out/lint-jars/*" com.puppycrawl.tools.checkstyle.Main -c tools/checkstyle.xml "$@"
-    compile "$work/classes" "$out/target/classes:$out/main-jars/*" src/main/java/meridian/client/*.java
-}
-
 case ${1:-} in
 lint)
     build_tests
     cached lint-jars tools/lint.xml -- download tools/lint.xml "$out/lint-jars"
-    cached main-jars pom.xml -- download pom.xml "$out/main-jars"
     sources=(src examples/spring-boot/src "$root/benches/clients/java")
-    cached lint tools "${sources[@]}" -- lint "${sources[@]}"
+    cached lint tools "${sources[@]}" -- \
+        java "${quick[@]}" -cp "$out/lint-jars/*" com.puppycrawl.tools.checkstyle.Main -c tools/checkstyle.xml "${sources[@]}"
     ;;
 agent)
     build_tests

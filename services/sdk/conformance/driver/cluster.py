@@ -130,4 +130,4 @@ async def start_cluster(folder: Path, *flags: str) -> AsyncIterator[Cluster]:
     finally:
         if cluster:
             await asyncio.gather(*(process.kill() for process in cluster.restarted.values()))
-        await dev.kill()
+        await dev.stop()

@@ -11,6 +11,7 @@ from .events import Failure, require
 
 MAX_LINE_BYTES = 16 << 20
 COMMAND_TIMEOUT = 120
+STOP_TIMEOUT = 60
 
 # The user's cluster, context and API key must not reach the clients under test.
 ENVIRONMENT = {
@@ -44,6 +45,13 @@ class Process:
         if self.child.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(self.child.pid, number)
+
+    async def stop(self) -> None:
+        """Closes stdin, so that the child can stop its own children first. Kills it if it does not exit."""
+        assert self.child.stdin
+        self.child.stdin.close()
+        await asyncio.wait([asyncio.create_task(self.child.wait())], timeout=STOP_TIMEOUT)
+        await self.kill()
 
     async def kill(self) -> None:
         self.send_signal(signal.SIGKILL)

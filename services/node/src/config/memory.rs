@@ -7,7 +7,6 @@ use meridian_groups::runtime::memory::MAX_GROUP_OVERSHOOT_BYTES;
 use meridian_reads::reads::DIGEST_MEMORY_BYTES;
 use meridian_transport::connections::MAX_OPEN_REJECTED_CONNECTIONS;
 
-use super::memory_fit::DEFAULT_CACHED_PRODUCERS;
 use super::telemetry::MAX_TRACE_QUEUE_BYTES;
 use super::{ByteSize, NodeConfig};
 
@@ -20,6 +19,7 @@ const PLACEMENT_MEMORY_BYTES: u64 = 48 << 20;
 const REGION_PEER_MEMORY_BYTES: u64 = 2 * PEER_READ_BUDGET_BYTES + (24 << 20);
 /// Memory for each lane watch, through which a subscription on another node of the region follows this node's lanes.
 const LANE_WATCH_MEMORY_BYTES: u64 = 32 << 10;
+pub(super) const DEFAULT_CACHED_PRODUCERS: u64 = 10_000;
 /// Memory per shard for the state of `DEFAULT_CACHED_PRODUCERS` idempotent producers.
 const PRODUCER_MEMORY_PER_SHARD: u64 = 4 << 20;
 /// Memory per client connection for one incoming HTTP/2 frame, excluding the flow-control window.

@@ -5,6 +5,7 @@
 
 use meridian_gateway::gateway::budgets::InternalBudgets;
 
+use super::memory::DEFAULT_CACHED_PRODUCERS;
 use super::{ByteSize, ClusterSize, LimitsSection, NodeConfig};
 
 /// The least memory with which a lightly loaded node runs.
@@ -18,8 +19,6 @@ const SCALE_STEPS: u64 = 64;
 /// The share of the memory that lowered limits leave free, so that the bound still fits after a few nodes or shards are
 /// added.
 const HEADROOM_PERCENT: u64 = 10;
-
-pub(super) const DEFAULT_CACHED_PRODUCERS: u64 = 10_000;
 
 /// Returns `steps / SCALE_STEPS` of `default`, but at least `minimum` and at most `current`.
 fn scale(steps: u64, default: u64, minimum: u64, current: u64) -> u64 {

@@ -5,7 +5,6 @@
 use meridian_sdk::{Client, SdkError, v1};
 
 use crate::BackupError;
-use crate::restore::StreamPlan;
 use crate::schemas::read_contract;
 
 /// Ends the description of a suspended contract. `meridian apply` and the operator do not change a stream that has it.
@@ -26,17 +25,18 @@ fn resumed(contract: v1::StreamContract) -> Option<v1::StreamContract> {
     Some(v1::StreamContract { description, report_only: false, ..contract })
 }
 
-pub(crate) async fn suspend_contract(client: &Client, stream: &StreamPlan) -> Result<(), BackupError> {
-    update(client, stream, suspended).await
+pub(crate) async fn suspend_contract(client: &Client, tenant: &str, name: &str) -> Result<(), BackupError> {
+    update(client, tenant, name, suspended).await
 }
 
-pub(crate) async fn resume_contract(client: &Client, stream: &StreamPlan) -> Result<(), BackupError> {
-    update(client, stream, resumed).await
+pub(crate) async fn resume_contract(client: &Client, tenant: &str, name: &str) -> Result<(), BackupError> {
+    update(client, tenant, name, resumed).await
 }
 
 async fn update(
     client: &Client,
-    StreamPlan { tenant, name, .. }: &StreamPlan,
+    tenant: &str,
+    name: &str,
     change: fn(v1::StreamContract) -> Option<v1::StreamContract>,
 ) -> Result<(), BackupError> {
     let admin = client.admin();

@@ -548,7 +548,7 @@ pub async fn restore(
             StreamState::Damaged(reason) => summary.damaged_streams.push(new_finding(reason)),
             StreamState::Complete => {
                 let client = tenant_client(client, &stream.tenant, idle_timeout)?;
-                Box::pin(resume_contract(&client, stream)).await?;
+                Box::pin(resume_contract(&client, &stream.tenant, &stream.name)).await?;
                 summary.stream_count += 1;
             }
             StreamState::New | StreamState::Empty | StreamState::Partial(_) => {
@@ -571,7 +571,7 @@ pub async fn restore(
                     SizeLimitOverride::new(&client, &stream.tenant, &stream.name, idle_timeout);
                 let may_have_contract = stream.state != StreamState::New && stream.event_count > 0;
                 if may_have_contract {
-                    Box::pin(suspend_contract(&client, stream)).await?;
+                    Box::pin(suspend_contract(&client, &stream.tenant, &stream.name)).await?;
                 }
                 let publish_result = Box::pin(publish_missing_events(
                     &target,
@@ -585,7 +585,7 @@ pub async fn restore(
                 // mistake the temporarily raised limit for the original one.
                 Box::pin(size_limit_override.restore_original_limit()).await?;
                 if may_have_contract {
-                    Box::pin(resume_contract(&client, stream)).await?;
+                    Box::pin(resume_contract(&client, &stream.tenant, &stream.name)).await?;
                 }
                 summary.published_event_count = progress.events;
                 match publish_result? {

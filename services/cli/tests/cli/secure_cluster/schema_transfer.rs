@@ -50,6 +50,14 @@ fn describe_registry(user: &TestUser, target: &str) -> Vec<String> {
     commands.map(|command| user.run_ok(&format!("schema {command} --json {target}"))).collect()
 }
 
+fn without_times(registry: &[String]) -> Vec<Value> {
+    let mut entries: Vec<Value> = registry.iter().flat_map(|output| output.lines()).map(parse_json).collect();
+    for entry in &mut entries {
+        entry.as_object_mut().unwrap().remove("registered_at_ms");
+    }
+    entries
+}
+
 fn consume(user: &TestUser, arguments: &str) -> Vec<String> {
     user.run_ok(&format!("consume {arguments} --until-latest {NEW}")).lines().map(str::to_owned).collect()
 }
@@ -119,7 +127,8 @@ fn restore_follows_apply() {
     // The contract would reject the event, whose version is soft-deleted.
     run("backup restore backups");
     assert_eq!(consume(&user, "orders"), [FIRST_ORDER]);
-    assert_eq!(describe_registry(&user, NEW), registry);
+    // The versions that `apply` registered keep their own registration times.
+    assert_eq!(without_times(&describe_registry(&user, NEW)), without_times(&registry));
     assert_eq!(run("schema contract orders --json"), contract);
     run("diff -f bus.yaml");
 

@@ -19,17 +19,32 @@ pub(crate) struct Selection {
     pub notices: Vec<String>,
 }
 
+/// The contents of the tenants that the files use.
+#[derive(Debug, Default)]
+pub(crate) struct Existing {
+    objects: Vec<Resource>,
+    /// Dead-letter streams of the queues in all regions. Read only for tenants that may lose a stream.
+    dead_letter_streams: Vec<ObjectId>,
+}
+
 /// Reads all objects in the tenants of the files.
-pub(crate) async fn existing_objects(
-    cluster: &Cluster,
-    manifest: &Manifest,
-) -> Result<Vec<Resource>, Failure> {
+pub(crate) async fn existing_objects(cluster: &Cluster, manifest: &Manifest) -> Result<Existing, Failure> {
     let tenants: BTreeSet<&TenantName> = manifest.resources.iter().map(|row| &row.id().tenant).collect();
-    let (declared_kinds, mut objects) = (declared_kinds(manifest), Vec::new());
+    let (declared_kinds, mut existing) = (declared_kinds(manifest), Existing::default());
+    let may_be_pruned = |row: &Resource| !is_declared(manifest, row) && !is_generated_stream(row);
     for tenant in tenants {
         for kind in Kind::ALL.into_iter().filter(|kind| *kind != Kind::Tenant) {
             match cluster.export(tenant, kind).await {
-                Ok(rows) => objects.extend(rows),
+                Ok(rows) => {
+                    if kind == Kind::Stream
+                        && declared_kinds.contains(&(tenant, kind))
+                        && rows.iter().any(may_be_pruned)
+                    {
+                        let streams = Box::pin(cluster.dead_letter_streams(tenant)).await;
+                        existing.dead_letter_streams.extend(streams.map_err(to_failure)?);
+                    }
+                    existing.objects.extend(rows);
+                }
                 // The principal need not have access to kinds that it does not manage.
                 Err(error)
                     if error.reason() != "ClusterUnavailable"
@@ -38,7 +53,18 @@ pub(crate) async fn existing_objects(
             }
         }
     }
-    Ok(objects)
+    Ok(existing)
+}
+
+fn is_declared(manifest: &Manifest, resource: &Resource) -> bool {
+    manifest.positions.contains_key(&resource.id().to_string())
+}
+
+/// Queues create these dead-letter streams, and files do not usually declare them.
+fn is_generated_stream(resource: &Resource) -> bool {
+    let Spec::Stream(stream) = resource.spec() else { return false };
+    stream.dead_letters_of.is_some()
+        || resource.id().name.rsplit_once('.').is_some_and(|(_, end)| end == "dead")
 }
 
 fn declared_kinds(manifest: &Manifest) -> HashSet<(&TenantName, Kind)> {
@@ -72,38 +98,57 @@ fn used_objects(resource: &Resource) -> Vec<ObjectId> {
 }
 
 /// Selects among the `existing` objects. `caller` is the principal that runs the command.
-pub(crate) fn select(manifest: &Manifest, existing: Vec<Resource>, caller: &str) -> Selection {
+pub(crate) fn select(manifest: &Manifest, existing: Existing, caller: &str) -> Selection {
     let declared_kinds = declared_kinds(manifest);
-    let queues = existing.iter().filter(|row| row.id().kind == Kind::Group);
-    let used = manifest.resources.iter().chain(queues).flat_map(used_objects);
+    let used = manifest.resources.iter().flat_map(used_objects).chain(existing.dead_letter_streams);
     let needed = manifest.resources.iter().flat_map(Resource::dependencies).chain(used);
     let needed: HashSet<String> = needed.map(|id| id.to_string()).collect();
+    let in_use = |tenant: &TenantName| format!("other resources of tenant {tenant} use them");
     let mut deletions = Vec::new();
-    let mut kept: BTreeMap<(Kind, String), Vec<String>> = BTreeMap::new();
-    for resource in existing.into_iter().filter(|row| !manifest.positions.contains_key(&row.id().to_string()))
-    {
+    // Each undeclared object that stays, with the reason for its notice.
+    let mut retained: Vec<(Resource, Option<String>)> = Vec::new();
+    for resource in existing.objects.into_iter().filter(|row| !is_declared(manifest, row)) {
         let ObjectId { kind, tenant, name } = resource.id().clone();
         let reason = match resource.spec() {
-            // Queues create these streams, also in other regions, and files do not usually declare them.
-            Spec::Stream(stream) if stream.dead_letters_of.is_some() || name.ends_with(".dead") => continue,
+            _ if is_generated_stream(&resource) => None,
             _ if !declared_kinds.contains(&(&tenant, kind)) => {
-                format!("the files declare none in tenant {tenant}")
+                Some(format!("the files declare none in tenant {tenant}"))
             }
-            _ if needed.contains(&resource.id().to_string()) => {
-                format!("other resources of tenant {tenant} use them")
-            }
+            _ if needed.contains(&resource.id().to_string()) => Some(in_use(&tenant)),
             Spec::ServiceAccount(_) if caller.strip_prefix("service:") == Some(name.as_str()) => {
-                "this command runs as that account".to_owned()
+                Some("this command runs as that account".to_owned())
             }
             Spec::Grant(_) if name.split(' ').next() == Some(caller) => {
-                "this command runs as their principal".to_owned()
+                Some("this command runs as their principal".to_owned())
             }
             _ => {
                 deletions.push(resource);
                 continue;
             }
         };
-        kept.entry((kind, reason)).or_default().push(name);
+        retained.push((resource, reason));
+    }
+    let deleted_owners = deletions.iter().map(Resource::id).filter(|id| id.kind != Kind::Schema);
+    let deleted_owners: HashSet<String> = deleted_owners.map(ToString::to_string).collect();
+    let mut kept: BTreeMap<(Kind, String), BTreeSet<String>> = BTreeMap::new();
+    while let Some((resource, reason)) = retained.pop() {
+        let (kind, dependencies) = (resource.id().kind, resource.dependencies());
+        // A stream is deleted with its groups, and an account with its grants.
+        if kind != Kind::Stream && dependencies.iter().any(|id| deleted_owners.contains(&id.to_string())) {
+            // The plan then rejects the deletion before it changes anything.
+            deletions.extend(is_protected(&resource).then_some(resource));
+            continue;
+        }
+        // A stream rejects events without its subjects, and a schema needs its references.
+        for id in dependencies.into_iter().chain(used_objects(&resource)).filter(|id| id.kind == Kind::Schema)
+        {
+            if let Some(index) = deletions.iter().position(|row| *row.id() == id) {
+                retained.push((deletions.remove(index), Some(in_use(&id.tenant))));
+            }
+        }
+        if let Some(reason) = reason {
+            kept.entry((kind, reason)).or_default().insert(resource.id().name.clone());
+        }
     }
     let notices = kept.into_iter().map(|((kind, reason), names)| {
         let more = if names.len() > 3 { ", …" } else { "" };
@@ -126,10 +171,39 @@ mod tests {
     use super::*;
     use crate::manifest::test_manifest;
 
+    fn selection(declared: &[&str], existing: &[&str]) -> Selection {
+        let objects = test_manifest(existing).unwrap().resources;
+        let queues = objects.iter().filter(|row| row.id().kind == Kind::Group);
+        let dead_letter_streams = queues.flat_map(used_objects).collect();
+        select(&test_manifest(declared).unwrap(), Existing { objects, dead_letter_streams }, "service:ci")
+    }
+
     fn deleted(declared: &[&str], existing: &[&str]) -> Vec<String> {
-        let (manifest, existing) = (test_manifest(declared).unwrap(), test_manifest(existing).unwrap());
-        let selection = select(&manifest, existing.resources, "service:ci");
-        selection.deletions.iter().map(|row| row.id().to_string()).collect()
+        selection(declared, existing).deletions.iter().map(|row| row.id().to_string()).collect()
+    }
+
+    #[test]
+    fn keeps_the_schemas_that_undeclared_objects_use() {
+        let existing = [
+            "Stream {name: a}; {contract: {valueEnforcement: id}}",
+            "Schema {name: base}; {format: json, text: '{}'}",
+            "Schema {name: a-value}; {format: json, text: '{}', references: [{name: r, subject: base, version: 1}]}",
+            "Schema {name: unused}; {format: json, text: '{}'}",
+        ];
+        let declared = ["Schema {name: other}; {format: json, text: '{}'}"];
+        assert_eq!(deleted(&declared, &existing), ["schema default/unused"]);
+    }
+
+    #[test]
+    fn groups_of_a_pruned_stream_are_not_kept() {
+        let declared = ["Stream {name: a}"];
+        let existing = [
+            "Stream {name: old}",
+            "Group {name: g}; {stream: old}",
+            "Group {name: protected}; {stream: old, deletionProtection: true}",
+        ];
+        assert_eq!(deleted(&declared, &existing), ["stream default/old", "group default/old@protected"]);
+        assert!(selection(&declared, &existing).notices.is_empty());
     }
 
     #[test]

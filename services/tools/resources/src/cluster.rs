@@ -1,6 +1,6 @@
 //! Plans, applies, deletes and exports resources of any kind in one cluster.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 
 use crate::account::{Accounts, principal};
 use crate::change::{Change, Observed};
-use crate::error::{Error, found};
+use crate::error::{Error, empty_if_unsupported, found};
 use crate::grant::parse_grant_name;
 use crate::object::{Kind, ObjectId};
 use crate::observer::Observer;
@@ -239,6 +239,27 @@ impl Cluster {
             }
         }
         Ok(resources)
+    }
+
+    /// Returns the dead-letter streams of a tenant's queues in all regions, including unreachable ones.
+    ///
+    /// # Errors
+    /// A call fails.
+    pub async fn dead_letter_streams(&self, tenant: &TenantName) -> Result<Vec<ObjectId>, Error> {
+        let (admin, mut queues) = (self.admin(Kind::Group, tenant)?, BTreeSet::new());
+        for region in self.0.client.admin().topology().await?.regions {
+            let groups = empty_if_unsupported(admin.list_groups_of_region(&region.name).await)?;
+            for row in groups.into_iter().filter(|row| row.is_queue) {
+                queues.insert((row.stream.unwrap_or_default().stream, row.group, row.active_region));
+            }
+        }
+        let mut streams = Vec::new();
+        for (stream, queue, region) in queues {
+            let state = found(Box::pin(admin.group_state(&stream, &queue, &region)).await)?;
+            let settings = state.and_then(|state| state.settings?.queue);
+            streams.extend(settings.map(|queue| ObjectId::new(Kind::Stream, tenant, &queue.dead_letters)));
+        }
+        Ok(streams)
     }
 
     fn read<'a>(

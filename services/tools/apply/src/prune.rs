@@ -115,6 +115,9 @@ pub(crate) fn select(manifest: &Manifest, existing: Existing, caller: &str) -> S
                 Some(format!("the files declare none in tenant {tenant}"))
             }
             _ if needed.contains(&resource.id().to_string()) => Some(in_use(&tenant)),
+            Spec::Stream(_) if name.starts_with('_') => {
+                Some("Kafka tools keep their state in streams whose names start with _".to_owned())
+            }
             Spec::ServiceAccount(_) if caller.strip_prefix("service:") == Some(name.as_str()) => {
                 Some("this command runs as that account".to_owned())
             }
@@ -192,6 +195,12 @@ mod tests {
         ];
         let declared = ["Schema {name: other}; {format: json, text: '{}'}"];
         assert_eq!(deleted(&declared, &existing), ["schema default/unused"]);
+    }
+
+    #[test]
+    fn keeps_the_internal_topics_of_kafka_tools() {
+        let existing = ["Stream {name: old}", "Stream {name: schemas}; {name: _schemas}"];
+        assert_eq!(deleted(&["Stream {name: a}"], &existing), ["stream default/old"]);
     }
 
     #[test]

@@ -102,4 +102,12 @@ fn files_are_applied_compared_exported_and_pruned() {
     assert_contains(&declined, "delete stream shop/old, with its events");
     assert_contains(&run_ok("apply -f bus/shop.yaml --prune"), "1 deleted, 6 unchanged");
     assert_contains(&run_ok("stream list"), "unrelated");
+
+    // A queue in another region keeps its dead-letter stream.
+    let queue = "---\napiVersion: meridian.dev/v1alpha1\nkind: MeridianGroup\nmetadata: {name: workers}\n\
+        spec: {stream: unrelated, queue: {deadLetters: failures}}\n";
+    write_bus_file(&user, "eu.yaml", &(stream("unrelated", "") + &stream("failures", "") + queue));
+    user.run_ok("apply -f bus/eu.yaml --cluster data/cluster.json --region eu");
+    write_bus_file(&user, "us.yaml", &stream("unrelated", ""));
+    assert_contains(&run_ok("apply -f bus/us.yaml --prune"), "0 deleted");
 }

@@ -1,5 +1,6 @@
 //! Implements `meridian apply` and `meridian diff`.
 
+use std::io::{IsTerminal as _, stderr};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::{human, output, prompt};
 use meridian_types::TenantName;
 
-use crate::manifest::Documents;
+use crate::manifest::{Documents, NOTHING_CHANGED};
 use crate::plan::Plan;
 use crate::{files, prune};
 
@@ -59,6 +60,11 @@ pub async fn apply(args: ApplyArgs) -> Outcome {
         eprintln!("these changes cannot be undone:\n  {}", destructive_changes.join("\n  "));
         if !args.yes && prompt::is_interactive() {
             prompt::confirm("apply them?")?;
+        } else if !args.yes && stderr().is_terminal() && args.input.filename.contains(&PathBuf::from("-")) {
+            return Err(Failure::bad_input(format!(
+                "cannot ask for confirmation, because the resources come from standard input; pass --yes\n\
+                 {NOTHING_CHANGED}"
+            )));
         } else if !args.yes {
             prompt::abort_on_piped_no()?;
         }
@@ -110,6 +116,8 @@ async fn prepare(args: &DiffArgs) -> Result<(Cluster, Plan), Failure> {
     };
     // This call reports an unreachable cluster once, instead of once for each resource.
     let caller = client.admin().who_am_i().await?.principal;
+    let regions: Vec<String> =
+        client.admin().topology().await?.regions.into_iter().map(|row| row.name).collect();
     let cluster = Cluster::new(client, ClientOptions { retry_for: args.timeout, ..ClientOptions::default() });
     let mut selection = prune::Selection::default();
     if args.prune {
@@ -118,6 +126,6 @@ async fn prepare(args: &DiffArgs) -> Result<(Cluster, Plan), Failure> {
     for notice in &selection.notices {
         print_notice(notice);
     }
-    let plan = Plan::new(&cluster, &manifest, &selection.deletions).await?;
+    let plan = Plan::new(&cluster, &regions, &manifest, &selection.deletions).await?;
     Ok((cluster, plan))
 }

@@ -62,11 +62,18 @@ impl Documents {
 
     /// Returns the tenant that the files determine for a document, if any.
     fn tenant_of(&self, document: &Document) -> Result<Option<TenantName>, Error> {
-        if let Some((namespace, tenants)) =
-            document.namespace.as_ref().and_then(|name| self.namespaces.get_key_value(name))
+        if let Some(namespace) = &document.namespace
             && document.spec.kind() != Kind::Tenant
         {
-            return document.spec.select_tenant(namespace, tenants).map(Some);
+            if let Some(tenants) = self.namespaces.get(namespace) {
+                return document.spec.select_tenant(namespace, tenants).map(Some);
+            }
+            // A misspelled namespace must not select the default tenant, which `--prune` would then empty.
+            if !self.namespaces.is_empty() && document.spec.tenant().is_none() {
+                return Err(Error::Invalid(format!(
+                    "no MeridianTenant in the files lists namespace {namespace}; correct it, or set spec.tenant"
+                )));
+            }
         }
         let tenant = document.spec.tenant().map(TenantName::new).transpose();
         tenant.map_err(|error| Error::Invalid(format!("spec.tenant: {error}")))
@@ -149,6 +156,15 @@ mod tests {
         ]);
         let ids: Vec<String> = manifest.unwrap().resources.iter().map(|row| row.id().to_string()).collect();
         assert_eq!(ids, ["stream shop/a", "stream bank/a", "stream default/a", "tenant shop"]);
+    }
+
+    #[test]
+    fn unlisted_namespace_is_rejected_if_tenants_list_namespaces() {
+        let stream = "Stream {name: a, namespace: wbe}";
+        assert!(test_manifest(&[stream]).is_ok());
+        let message =
+            test_manifest(&["Tenant {name: shop}; {namespaces: [web]}", stream]).unwrap_err().message;
+        assert!(message.contains("lists namespace wbe"), "{message}");
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt::Write as _;
 
 use meridian_resources::{
-    Action, Change, Cluster, Error, FieldChange, Kind, ObjectId, Resource, concurrently,
+    Action, Change, Cluster, Error, FieldChange, Kind, ObjectId, Resource, Spec, concurrently,
 };
 use meridian_terminal::exit::Failure;
 use meridian_terminal::human::{escape_control_chars, format_count, pluralise};
@@ -40,10 +40,25 @@ fn in_dependency_order<T>(mut pending: Vec<(&Resource, T)>) -> Vec<Vec<T>> {
     steps
 }
 
+/// Describes why a stream does not fit a cluster that has these regions.
+fn region_fault(resource: &Resource, regions: &[String]) -> Option<String> {
+    let Spec::Stream(stream) = resource.spec() else { return None };
+    let mut named = stream.regions.iter().chain(stream.region_retention.keys());
+    let fault = match (named.find(|name| !regions.contains(name)), stream.min_regions) {
+        (Some(name), _) => format!("region {name} does not exist"),
+        (None, Some(count)) if count as usize > regions.len() => {
+            format!("spec.minRegions of {count} is too high")
+        }
+        _ => return None,
+    };
+    Some(format!("{fault}; the cluster has the regions {}", regions.join(", ")))
+}
+
 impl Plan {
     /// Compares the files with the cluster. Fails if any change is known to be impossible.
     pub(crate) async fn new(
         cluster: &Cluster,
+        regions: &[String],
         manifest: &Manifest,
         deletions: &[Resource],
     ) -> Result<Self, Failure> {
@@ -61,6 +76,9 @@ impl Plan {
                         {
                             required.entry(id).or_insert(resource.id());
                         }
+                    }
+                    if let Some(fault) = region_fault(resource, regions) {
+                        problems.add_invalid(context(resource.id()), fault);
                     }
                     changes.push((resource, change));
                 }

@@ -20,7 +20,7 @@ def print_diagnostics(namespace: str) -> None:
 
     kubectl("get", "pods,persistentvolumeclaims")
     kubectl("get", "meridianregions", "-o", "jsonpath={range .items[*]}{.metadata.name}: {.status}{'\\n'}{end}")
-    kubectl("get", "meridian", "-o", "wide")
+    kubectl("get", "meridian,meridiantenants", "-o", "wide")
     kubectl("events", "--types", "Warning")
     for pod in api.items(collection("Pod", namespace)):
         name = pod["metadata"]["name"]

@@ -6,8 +6,6 @@ metadata:
 spec:
   group: meridian.dev
   names:
-    categories:
-    - meridian
     kind: MeridianRegion
     plural: meridianregions
     shortNames:

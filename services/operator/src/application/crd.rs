@@ -144,7 +144,8 @@ fn definition(kind: Kind) -> CustomResourceDefinition {
                 "plural": resource.plural,
                 "singular": resource.kind.to_ascii_lowercase(),
                 "shortNames": [short_name],
-                "categories": ["meridian"],
+                // `kubectl get meridian` fails if the user may not list one of the category's kinds.
+                "categories": (!is_tenant).then_some(["meridian"]),
             },
             "versions": [{
                 "name": resource.version,

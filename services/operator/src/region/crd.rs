@@ -32,7 +32,6 @@ pub const FORMAT_CONTAINER: &str = "format";
     namespaced,
     status = "RegionStatus",
     shortname = "mregion",
-    category = "meridian",
     doc = "One region of a Meridian cluster: its nodes, disks and certificates.",
     validation = kube::core::Rule::new("self.metadata.name.size() <= 40 && self.metadata.name.matches('^[a-z]([a-z0-9-]*[a-z0-9])?$')")
         .message("the name must have at most 40 of the characters a-z, 0-9 and '-', and start with a letter"),

@@ -22,6 +22,7 @@
     <protobuf.version>4.36.2</protobuf.version>
   </properties>
 
+  <!-- List each bundled library, including transitive ones, in src/main/resources/META-INF/NOTICE. -->
   <dependencies>
     <dependency>
       <groupId>io.grpc</groupId>
@@ -156,6 +157,7 @@
                 <exclude>**/*.proto</exclude>
                 <exclude>**/*.proto.bin</exclude>
                 <exclude>**/module-info.class</exclude>
+                <exclude>META-INF/LICENSE</exclude>
                 <exclude>META-INF/io.netty.versions.properties</exclude>
                 <exclude>META-INF/native-image/**</exclude>
                 <exclude>META-INF/proguard/**</exclude>
@@ -195,6 +197,10 @@
           </relocations>
           <transformers>
             <transformer implementation="org.apache.maven.plugins.shade.resource.ServicesResourceTransformer"/>
+            <transformer implementation="org.apache.maven.plugins.shade.resource.IncludeResourceTransformer">
+              <resource>META-INF/LICENSE</resource>
+              <file>${project.basedir}/../../../LICENSE</file>
+            </transformer>
           </transformers>
         </configuration>
         <executions>

@@ -134,7 +134,7 @@ public final class FakeBus implements AutoCloseable {
     }
   }
 
-  private FakeStream stream(StreamRef ref) {
+  FakeStream stream(StreamRef ref) {
     if (!streams.containsKey(ref.getStream())) {
       throw new MeridianException(Status.Code.NOT_FOUND, "STREAM_NOT_FOUND", "stream " + ref.getStream() + " does not exist; create it first");
     }

@@ -44,7 +44,8 @@ final class FakeStream {
 
   final Stream.Builder info;
   final List<ConsumedEvent> events = new ArrayList<>();
-  private final List<Batch> batches = new ArrayList<>();
+  /** The responses that every subscription receives. */
+  final List<SubscribeResponse> responses = new ArrayList<>();
   private final Map<Lane, Long> ends = new HashMap<>();
   private final Map<String, Group> groups = new HashMap<>();
   private final Map<String, Queue> queues = new HashMap<>();
@@ -60,7 +61,8 @@ final class FakeStream {
     int count = reader.remaining();
     IntStream.range(0, count).forEach(i -> events.add(new ConsumedEvent(reader.next(), lane, first + i, 0, 1, false)));
     ends.put(lane, first + count);
-    batches.add(Batch.newBuilder().setLane(lane.toProto()).setBaseOffset(first).setEvents(count).setBatch(request.getBatch()).build());
+    responses.add(SubscribeResponse.newBuilder()
+        .setBatch(Batch.newBuilder().setLane(lane.toProto()).setBaseOffset(first).setEvents(count).setBatch(request.getBatch())).build());
     return PublishBatchesResponse.newBuilder().setRequestId(request.getRequestId()).setPartitions(info.getSettings().getPartitions())
         .setPublished(PublishedBatch.newBuilder().setEvents(count)
             .setFirst(Position.newBuilder().setLane(lane.toProto()).setOffset(first).addRegions("fake"))).build();
@@ -71,8 +73,8 @@ final class FakeStream {
     send.accept(SubscribeResponse.newBuilder().setStarted(SubscribeStarted.newBuilder().setCursor(cursor(start.hasLatest()).encode())).build());
     int[] sent = {0};
     return () -> {
-      while (sent[0] < batches.size()) {
-        send.accept(SubscribeResponse.newBuilder().setBatch(batches.get(sent[0]++)).build());
+      while (sent[0] < responses.size()) {
+        send.accept(responses.get(sent[0]++));
       }
       send.accept(SubscribeResponse.newBuilder().setMark(Mark.newBuilder().setCaughtUp(true).setCursor(cursor(true).encode())).build());
     };

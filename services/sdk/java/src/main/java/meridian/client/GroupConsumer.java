@@ -178,6 +178,13 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
     return null;
   }
 
+  /** Makes commits include offsets without events. Otherwise the group would report a gap once retention deletes them. */
+  private void passSkipped(Lane lane, long nextOffset) {
+    if (state.deliver(lane, nextOffset, Time.nowMs())) {
+      state.onPoll(commitIntervalMs > 0, Time.nowMs());
+    }
+  }
+
   /** Announces changed partitions, hands over revoked ones, and restarts the subscription. If a listener throws, it is called again. */
   private void rebalance() {
     List<Assignment> lost;
@@ -210,6 +217,7 @@ public final class GroupConsumer implements Iterable<ConsumedEvent>, AutoCloseab
             .setCursor(state.readPosition().encode()).setCreditBytes(Subscription.DEFAULT_CREDIT_BYTES)
             .addAllOnlyPartitions(state.announced.keySet()).setAssignedStreamPartitions(state.streamPartitions).build(),
             Cluster.OUTAGE_TIMEOUT_MS, false, wakeup);
+        subscription.onSkipped = this::passSkipped;
       }
     }
     announce(onAssigned, assigned);

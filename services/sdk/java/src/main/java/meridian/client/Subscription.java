@@ -5,6 +5,7 @@ import java.lang.System.Logger.Level;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.function.ObjLongConsumer;
 import meridian.client.Nodes.Node;
 import meridian.v1.Batch;
 import meridian.v1.Credit;
@@ -26,6 +27,8 @@ final class Subscription {
   /** Time for which a consumer waits for a deleted stream to be recreated. */
   private static final long RECREATE_TIMEOUT_MS = 2000;
 
+  /** Receives a lane's position after offsets that have no event to return, such as transaction markers and aborted events. */
+  ObjLongConsumer<Lane> onSkipped = (key, position) -> {};
   private final Cluster cluster;
   private final SubscribeStart start;
   private final Runnable onEvent;
@@ -169,7 +172,12 @@ final class Subscription {
         }
       }
       case BATCH -> onBatch(response.getBatch());
-      case SKIPPED -> skip(Lane.of(response.getSkipped().getLane()), response.getSkipped().getFirst(), response.getSkipped().getNext());
+      case SKIPPED -> {
+        Lane skippedLane = Lane.of(response.getSkipped().getLane());
+        if (skip(skippedLane, response.getSkipped().getFirst(), response.getSkipped().getNext()) < response.getSkipped().getNext()) {
+          onSkipped.accept(skippedLane, response.getSkipped().getNext());
+        }
+      }
       case GAP -> {
         Lane gapLane = Lane.of(response.getGap().getLane());
         long first = skip(gapLane, response.getGap().getFirst(), response.getGap().getNext());

@@ -1,14 +1,37 @@
 package meridian.client;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertNull;
 
 import java.time.Duration;
 import java.util.List;
 import java.util.concurrent.CountDownLatch;
+import meridian.client.shaded.v1.HeartbeatRequest;
+import meridian.client.shaded.v1.Skipped;
+import meridian.client.shaded.v1.SubscribeResponse;
 import org.junit.jupiter.api.Test;
 
 /** What FakeBus offers beyond a real cluster. ClientTest checks that the two behave alike. */
 class FakeBusTest {
+  @Test
+  void groupCommitsPastTransactionMarkers() {
+    try (FakeBus bus = new FakeBus().withStream("orders", 1); Client client = bus.client()) {
+      Lane lane = client.publisher("orders").build().send(Event.of("a")).join().lane();
+      FakeStream stream = bus.stream(client.cluster.stream("orders"));
+      stream.responses.add(SubscribeResponse.newBuilder().setSkipped(Skipped.newBuilder().setLane(lane.toProto()).setFirst(1).setNext(3)).build());
+      GroupConsumer consumer = client.group("orders", "g").build();
+      assertEquals("a", consumer.iterator().next().text());
+      HeartbeatRequest observer = HeartbeatRequest.newBuilder().setGroup("g").setLeaves(true).build();
+      for (long committed = 0; committed != 3; ) {
+        assertNull(consumer.poll(Duration.ofMillis(10)));
+        consumer.commit();
+        synchronized (bus) {
+          committed = Cursor.decode(stream.heartbeat(observer).getCursor()).offsets.get(lane);
+        }
+      }
+    }
+  }
+
   @Test
   void recordsDeadLetters() throws InterruptedException {
     try (FakeBus bus = new FakeBus().withStream("orders", 1); Client client = bus.client()) {

@@ -1,6 +1,8 @@
 package meridian.client;
 
 import java.util.Arrays;
+import java.util.List;
+import java.util.Map;
 import java.util.Objects;
 import meridian.v1.SchemaDefinition;
 import meridian.v1.SchemaFormat;
@@ -64,6 +66,18 @@ public final class Schema<T> {
   public Schema<T> withReference(String name, String subject, int version) {
     SchemaReference.Builder reference = SchemaReference.newBuilder().setName(name).setSubject(subject).setVersion(version);
     return new Schema<>(definition.toBuilder().addReferences(reference), encoder, resolver, messageIndexes);
+  }
+
+  /** Returns the indexes of this schema's message in another version of its file, which may have another order. Null if it is absent. */
+  List<Integer> indexesIn(String writerText) {
+    List<Integer> own = messageIndexes.length == 0 ? List.of(0) : Arrays.stream(messageIndexes).boxed().toList();
+    for (Map.Entry<String, List<Integer>> message : ProtoFile.messages(definition.getText()).entrySet()) {
+      if (message.getValue().equals(own)) {
+        return ProtoFile.messages(writerText).get(message.getKey());
+      }
+    }
+    // The text is a serialized descriptor.
+    return own;
   }
 
   private static SchemaDefinition.Builder define(SchemaFormat format, String text) {

@@ -8,7 +8,9 @@ import java.io.ByteArrayOutputStream;
 import java.io.IOException;
 import java.nio.ByteBuffer;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.Arrays;
+import java.util.List;
 import java.util.Map;
 import java.util.Objects;
 import java.util.UUID;
@@ -36,12 +38,15 @@ public final class Serde<T> {
   static final MethodDescriptor<GetSchemaRequest, GetSchemaResponse> GET =
       Rpc.method("SchemaService/GetSchema", GetSchemaRequest.getDefaultInstance(), GetSchemaResponse.getDefaultInstance());
 
+  /** A schema that wrote events. For Protobuf, {@code indexes} is the position of the reader's message in it, or null if it is absent. */
+  private record Writer<T>(Schema.Decoder<T> decoder, List<Integer> indexes) {}
+
   private final Cluster cluster;
   private final String subject;
   private final Schema<T> schema;
   private final boolean isProtobuf;
   /** Keyed by a schema's number or GUID. */
-  private final Map<Object, Schema.Decoder<T>> decoders = new ConcurrentHashMap<>();
+  private final Map<Object, Writer<T>> writers = new ConcurrentHashMap<>();
   private volatile int schemaId;
 
   Serde(Cluster cluster, String subject, Schema<T> schema) {
@@ -85,13 +90,13 @@ public final class Serde<T> {
       if (magic != 0 && magic != 1) {
         throw new IOException("it does not start with a schema ID");
       }
-      Schema.Decoder<T> decoder = decoder(magic == 0 ? (Object) frame.getInt() : new UUID(frame.getLong(), frame.getLong()));
+      Writer<T> writer = writer(magic == 0 ? (Object) frame.getInt() : new UUID(frame.getLong(), frame.getLong()));
       CodedInputStream indexes = CodedInputStream.newInstance(frame);
-      for (int count = isProtobuf ? indexes.readSInt32() : 0; count > 0; count--) {
-        indexes.readSInt32();
+      if (isProtobuf && !readIndexes(indexes).equals(writer.indexes())) {
+        throw new IOException("it is another Protobuf message than the one that this Serde decodes");
       }
       int start = header == null ? frame.position() + indexes.getTotalBytesRead() : 0;
-      return decoder.decode(Arrays.copyOfRange(event.value(), start, event.value().length));
+      return writer.decoder().decode(Arrays.copyOfRange(event.value(), start, event.value().length));
     } catch (MeridianException e) {
       throw isMissing(e) ? badValue("cannot decode " + event, e) : e;
     } catch (Exception e) {
@@ -99,17 +104,26 @@ public final class Serde<T> {
     }
   }
 
-  private Schema.Decoder<T> decoder(Object id) throws Exception {
-    if (!decoders.containsKey(id)) {
+  /** A count of 0 selects the first message, and a header may omit it. */
+  private static List<Integer> readIndexes(CodedInputStream in) throws IOException {
+    List<Integer> indexes = new ArrayList<>();
+    for (int count = in.isAtEnd() ? 0 : in.readSInt32(); count > 0; count--) {
+      indexes.add(in.readSInt32());
+    }
+    return indexes.isEmpty() ? List.of(0) : indexes;
+  }
+
+  private Writer<T> writer(Object id) throws Exception {
+    if (!writers.containsKey(id)) {
       GetSchemaRequest.Builder request = GetSchemaRequest.newBuilder().setTenant(cluster.tenant).setSubject(subject);
       SchemaDefinition writer = cluster.call(GET, (id instanceof Integer number ? request.setId(number) : request.setGuid(id.toString()))
           .build()).getSchema();
       if (writer.getFormat() != schema.definition.getFormat()) {
         throw new IOException("schema " + id + " has the format " + writer.getFormat() + ", expected " + schema.definition.getFormat());
       }
-      decoders.put(id, schema.resolver.decoderFor(writer.getText()));
+      writers.put(id, new Writer<>(schema.resolver.decoderFor(writer.getText()), isProtobuf ? schema.indexesIn(writer.getText()) : null));
     }
-    return decoders.get(id);
+    return writers.get(id);
   }
 
   private int lookUpOrRegister() {

@@ -62,4 +62,21 @@ public final class StreamSettings {
   public StreamSettings withLabel(String name, String value) {
     return new StreamSettings(proto.toBuilder().putLabels(name, value));
   }
+
+  @Override
+  public boolean equals(Object other) {
+    return other instanceof StreamSettings settings && proto.equals(settings.proto);
+  }
+
+  @Override
+  public int hashCode() {
+    return proto.hashCode();
+  }
+
+  @Override
+  public String toString() {
+    return "StreamSettings[partitions=" + partitions() + ", retention=" + retention().map(Duration::toString).orElse("forever")
+        + ", retentionBytes=" + (proto.hasRetentionBytes() ? proto.getRetentionBytes() : "all") + ", minRegions=" + minRegions()
+        + ", labels=" + labels() + "]";
+  }
 }

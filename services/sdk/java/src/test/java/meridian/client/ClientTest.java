@@ -218,6 +218,8 @@ class ClientTest {
     StreamSettings settings = client.streams().list().stream().filter(info -> info.name().equals(stream)).findAny().orElseThrow().settings();
     assertEquals(List.of(1, Duration.ofHours(1), "billing"),
         List.of(settings.partitions(), settings.retention().orElseThrow(), settings.labels().get("team")));
+    assertEquals(settings, client.streams().get(stream).settings());
+    assertTrue(settings.toString().contains("partitions=1, retention=PT1H, retentionBytes=all"));
     client.streams().delete(stream);
     assertReason("STREAM_NOT_FOUND", () -> client.streams().get(stream));
   }
@@ -228,6 +230,17 @@ class ClientTest {
     Serde<String> serde = client.serde(stream, Schema.avro(text, value -> new byte[] {1}, writer -> payload -> payload[0] + " " + writer));
     publisher.send(Event.of(serde.serialize("true")));
     assertEquals("1 " + text, serde.deserialize(client.consumer(stream).build().iterator().next()));
+  }
+
+  @Test
+  void protobufValuesOfAnotherMessageAreRejected() {
+    String text = "syntax = \"proto3\"; message A { enum E { X = 0; } map<string, E> m = 1; message Inner {} } message B {}";
+    publisher.send(Event.of(client.serde(stream, Schema.protobuf(text, Event::encode, Event::decode, 0, 1)).serialize("")));
+    ConsumedEvent event = client.consumer(stream).build().iterator().next();
+    assertReason("BAD_VALUE", () -> client.serde(stream, Schema.protobuf(text, Event::encode, Event::decode)).deserialize(event));
+    assertReason("BAD_VALUE", () -> client.serde(stream, Schema.protobuf(text, Event::encode, Event::decode, 1)).deserialize(event));
+    String reordered = "option java_package = \"message C {\"; /* message D { */ message B {} // }\n message A { message Inner {} }";
+    assertEquals("", client.serde(stream, Schema.protobuf(reordered, Event::encode, Event::decode, 1, 0)).deserialize(event));
   }
 
   @Test

@@ -7,6 +7,8 @@ import io.grpc.Status.Code;
 import java.time.Duration;
 import java.util.HashMap;
 import java.util.Map;
+import java.util.regex.Matcher;
+import java.util.regex.Pattern;
 import javax.net.ssl.SSLException;
 import meridian.v1.subset.ErrorInfo;
 import meridian.v1.subset.RetryInfo;
@@ -18,6 +20,8 @@ final class Errors {
   static final String ERROR_INFO = "google.rpc.ErrorInfo";
   static final Metadata.Key<byte[]> STATUS_DETAILS = Metadata.Key.of("grpc-status-details-bin", Metadata.BINARY_BYTE_MARSHALLER);
   private static final Metadata.Key<String> REQUEST_ID = Metadata.Key.of("x-request-id", Metadata.ASCII_STRING_MARSHALLER);
+  /** gRPC's description of a plain HTTP response, except with the statuses that a proxy returns while a node is down. */
+  private static final Pattern NOT_GRPC = Pattern.compile("HTTP status code (?!429|50[234])(\\d+)\\s+invalid content-type");
 
   private Errors() {}
 
@@ -64,6 +68,10 @@ final class Errors {
     }
     if (!endpoint.isTls() && (text.contains("INADEQUATE_SECURITY") || text.contains("Hex dump for first 5 bytes: 1503"))) {
       return new MeridianException(Code.UNAVAILABLE, MeridianException.UNTRUSTED, endpoint + " requires TLS; use https:// in the endpoint");
+    }
+    Matcher http = NOT_GRPC.matcher(text);
+    if (http.find()) {
+      return protocol(endpoint + " sent a response with HTTP status " + http.group(1) + " that is not gRPC");
     }
     return switch (status.getCode()) {
       // gRPC reports a broken connection with any of these codes, depending on when it breaks.

@@ -8,6 +8,8 @@ import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.attribute.PosixFilePermissions;
 import java.util.Map;
+import meridian.client.shaded.io.grpc.Metadata;
+import meridian.client.shaded.io.grpc.Status;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
 
@@ -35,6 +37,14 @@ class SettingsTest {
     assertEquals(Map.of("tls_ca", "ca.crt", "api_key_file", "prod.key"), settings.credentials());
     assertEquals(Map.of(), Settings.resolve(Map.of("endpoints", "localhost:3"), environment).credentials());
     assertReason("BAD_SETTINGS", () -> Settings.resolve(Map.of("context", "missing"), environment));
+  }
+
+  @Test
+  void aPlainHttpResponseIsFinalUnlessAProxyReportsAnOutage() {
+    Map.of(405, "FOREIGN", 503, "UNREACHABLE").forEach((code, reason) -> {
+      Status status = Status.UNKNOWN.withDescription("HTTP status code " + code + "\ninvalid content-type: null\ntrailers: Metadata()");
+      assertEquals(reason, Errors.of(status, new Metadata(), new Endpoint("localhost", 1, false)).reason());
+    });
   }
 
   @Test

@@ -193,7 +193,7 @@ def test_failing_handler_is_retried_and_then_dead_lettered(fake, client, caplog)
     worker.run(handle)
     assert sorted(attempts) == [(b"ok", 1), (b"raises", 1), (b"raises", 2), (b"rejected", 1)]
     assert sorted(values(fake.events("s.q.dead"))) == [b"raises", b"rejected"]
-    assert "a bug in the handler" in caplog.text
+    assert "a bug in the handler" in caplog.text and "queue q of stream s" in caplog.text
 
 
 def test_event_that_was_leased_before_a_sleep_is_given_back(client, intercept, monkeypatch):
@@ -242,6 +242,34 @@ def test_closing_client_waits_for_a_handler_that_publishes(fake, client):
     client.close()
     thread.join()
     assert values(fake.events("wide")) == [b"a"]
+
+
+def test_handler_cannot_deadlock_by_closing_its_worker_or_client(fake, client):
+    fill(client, "s", "a")
+    refused, worker = [], client.queue_worker("s", "q")
+
+    def handle(job):
+        worker.stop()
+        fake.client().close()
+        for owner in (worker, client):
+            with pytest.raises(RuntimeError, match=r"call worker\.stop"):
+                owner.close()
+            refused.append(owner)
+
+    async def main():
+        async def handle(job):
+            worker.stop()
+            with pytest.raises(RuntimeError, match=r"call worker\.stop"):
+                await client.close()
+            refused.append(asyncio.create_task(client.close()))
+
+        async with fake.async_client() as client:
+            await (worker := client.queue_worker("s", "async")).run(handle)
+            await refused[-1]
+
+    worker.run(handle)
+    asyncio.run(main())
+    assert len(refused) == 3
 
 
 def test_handler_of_the_wrong_kind_is_refused(client):

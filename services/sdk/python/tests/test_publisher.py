@@ -1,6 +1,8 @@
 """Tests the publisher against the in-memory cluster, with injected faults."""
 
 import asyncio
+import logging
+import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -8,7 +10,16 @@ import pytest
 from opentelemetry import trace
 from support import until, values
 
-from meridian_sdk import ClosedError, PublishError, Reason, UnreachableError, _clock, partition_for_key, proto
+from meridian_sdk import (
+    ClosedError,
+    MeridianError,
+    PublishError,
+    Reason,
+    UnreachableError,
+    _clock,
+    partition_for_key,
+    proto,
+)
 
 
 def hold(request, forward):
@@ -78,6 +89,38 @@ def test_failing_callback_does_not_affect_others(client, caplog):
     assert called == [delivery] and "ZeroDivisionError" in caplog.text
 
 
+def test_log_handler_can_publish_the_clients_own_warnings(fake, client, intercept, monkeypatch):
+    def reject_orders(request, forward):
+        if request.stream.stream != "s":
+            return forward()
+        error = proto.Error(reason=Reason.PERMISSION_DENIED)
+        return iter([proto.PublishBatchesResponse(request_id=request.request_id, error=error)])
+
+    logs, handler = client.publisher("wide"), logging.Handler()
+    handler.emit = lambda record: logs.publish(record.getMessage())
+    monkeypatch.setattr(logging.getLogger("meridian_sdk"), "handlers", [handler])
+    intercept(proto.PublishBatchesRequest, reject_orders)
+    with pytest.raises(PublishError):
+        client.publisher("s").publish("a")
+    until(lambda: any(b"PERMISSION_DENIED" in value for value in values(fake.events("wide"))))
+
+
+@pytest.mark.parametrize("action", ["flush", "close", "close the client"])
+def test_signal_handler_that_interrupts_send_cannot_deadlock(fake, client, monkeypatch, action):
+    publisher = client.publisher("s")
+    publisher.send("a")
+    wait = getattr(publisher, action, client.close)
+    monkeypatch.setattr(publisher._inner._sender.outbox, "add", lambda *_: signal.raise_signal(signal.SIGTERM))
+    previous = signal.signal(signal.SIGTERM, lambda *_: wait())
+    try:
+        with pytest.raises(RuntimeError, match="signal handler"):
+            publisher.send("b")
+    finally:
+        signal.signal(signal.SIGTERM, previous)
+    client.close()
+    assert values(fake.events("s")) == [b"a"]
+
+
 def test_async_callbacks_run_on_the_callers_loop(fake):
     async def main():
         async with fake.async_client() as client:
@@ -102,6 +145,11 @@ def test_retry_repeats_the_same_batch(fake, client, intercept):
     intercept(proto.PublishBatchesRequest, fail_once)
     client.publisher("s").publish("a")
     assert batches == [batches[0]] * 2 and values(fake.events("s")) == [b"a"]
+
+
+def test_only_the_clients_own_errors_get_advice_appended():
+    assert str(MeridianError(Reason.STREAM_EXISTS, "a remedy", code=6)) == "STREAM_EXISTS: a remedy"
+    assert (error := UnreachableError("down")).advice in str(error)
 
 
 def test_ignored_failure_is_raised_once(fake, client):

@@ -54,6 +54,9 @@ class Cluster(Resource):
             raise ClosedError("the client is closing; create a new client")
         self.resources.add(resource)
 
+    def owns(self, other: Resource) -> bool:
+        return other in self.resources
+
     async def shutdown(self, timeout: float | None) -> None:
         self._is_closing, results = True, []
         # Publishers close last, because running handlers may still use them.

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import inspect
+import traceback
 from collections.abc import Callable, Coroutine
 from functools import wraps
+from types import CodeType
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 from typing_extensions import Self
@@ -15,6 +17,19 @@ from .errors import MeridianError
 A = TypeVar("A", bound="AsyncHandle")
 P = ParamSpec("P")
 R = TypeVar("R")
+F = TypeVar("F", bound=Callable[..., Any])
+
+_BLOCKS_CLOSE: dict[CodeType, str] = {}
+
+
+def blocks_close(problem: str) -> Callable[[F], F]:
+    """Marks a method that `close` waits for. Closing from inside it then fails instead of deadlocking."""
+
+    def mark(method: F) -> F:
+        _BLOCKS_CLOSE[method.__code__] = problem
+        return method
+
+    return mark
 
 
 class AsyncHandle:
@@ -24,10 +39,17 @@ class AsyncHandle:
     async def _open(self) -> None:
         """Contacts the cluster, so that a `with` statement fails early."""
 
+    def _check_may_wait(self) -> None:
+        """Inspects the stack, because tracking the marked methods would slow down every event."""
+        for frame, _ in traceback.walk_stack(inspect.currentframe()):
+            if (problem := _BLOCKS_CLOSE.get(frame.f_code)) and self._resource.owns(frame.f_locals["self"]._resource):
+                raise RuntimeError(problem)
+
     async def close(self, timeout: float | None = None) -> None:
         """Finishes pending work, for at most `timeout` seconds, and releases all resources. Idempotent."""
         # A forked child must leave the parent's events and memberships alone.
         if not self._waiter.io.is_inherited:
+            self._check_may_wait()
             await self._waiter.run(self._resource.shutdown(timeout), shield=True)
 
     async def __aenter__(self) -> Self:

@@ -40,13 +40,17 @@ class Resource(ABC):
 
     closes_last = False
 
+    def owns(self, other: Resource) -> bool:
+        """Whether shutting this resource down waits for the other one."""
+        return other is self
+
     @abstractmethod
     async def shutdown(self, timeout: float | None) -> None:
         """Finishes pending work and stops. Runs on the I/O thread, and may be called repeatedly."""
 
 
 class IoThread:
-    """The process's I/O thread, and a second thread for the callbacks of a blocking application."""
+    """The process's I/O thread, and a second thread for its log records and a blocking application's callbacks."""
 
     def __init__(self) -> None:
         # Unlike epoll and kqueue, poll has no kernel state that a forked child would share.
@@ -62,7 +66,16 @@ class IoThread:
         self._callback_thread = threading.Thread(target=self._run_callbacks, name="meridian-callbacks", daemon=True)
         self._callback_thread.start()
         self.loop.call_soon(self._tick)
-        threading.Thread(target=self.loop.run_forever, name="meridian-io", daemon=True).start()
+        self._thread = threading.Thread(target=self.loop.run_forever, name="meridian-io", daemon=True)
+        log.addFilter(self._defer_logging)
+        self._thread.start()
+
+    def _defer_logging(self, record: logging.LogRecord) -> bool:
+        """Keeps log handlers off the I/O thread. One that publishes would deadlock, and a slow one delay heartbeats."""
+        if threading.current_thread() is not self._thread:
+            return True
+        self.callbacks.put(lambda: log.handle(record))
+        return False
 
     def _tick(self) -> None:
         running_time()

@@ -46,7 +46,9 @@ class MeridianError(Exception):
         return self.code in (DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNAVAILABLE)
 
     def __str__(self) -> str:
-        return f"{self.reason}: {self.message}" + (f" ({self.advice})" if self.advice else "")
+        # A node's message already has the remedy.
+        needs_advice = self.advice and (not self.code or is_transport_error(self))
+        return f"{self.reason}: {self.message}" + (f" ({self.advice})" if needs_advice else "")
 
     def __reduce__(self) -> tuple[Any, ...]:
         # The default calls the constructor with `args`, which would break process pools.

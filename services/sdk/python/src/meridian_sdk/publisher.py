@@ -15,7 +15,7 @@ from typing_extensions import TypeVar, Unpack
 from . import _tracing
 from ._cluster import Cluster
 from ._compression import Compression
-from ._handle import AsyncHandle, BlockingHandle, blocking
+from ._handle import AsyncHandle, BlockingHandle, blocking, blocks_close
 from ._partition import Batch
 from ._registry import Encoder
 from ._runtime import IoThread, Waiter, call_soon, drive, log
@@ -183,6 +183,7 @@ class AsyncPublisher(AsyncHandle, Generic[V]):
         if self._sender.outbox.used_bytes >= self._memory_bytes:
             await self._waiter.wait(settled)
 
+    @blocks_close("a signal handler that interrupts send cannot flush or close; call sys.exit(), which flushes")
     def _try_send(
         self, value: Any, key: Any, headers: Any, timestamp_ms: int | None, partition: int | None
     ) -> Delivery | None:
@@ -246,6 +247,7 @@ class AsyncPublisher(AsyncHandle, Generic[V]):
     async def flush(self, timeout: float | None = None) -> None:
         """Waits for the events sent so far. Raises `PublishError` for failures that no `Delivery` has raised."""
         self._io.check_process()
+        self._check_may_wait()
         deadline = time.monotonic() + (timeout or 0)
         with self._sender.lock:
             batches = self._sender.outbox.pending()

@@ -11,7 +11,7 @@ from typing import Any, Generic, TypedDict
 
 from . import _tracing, proto
 from ._cluster import Cluster
-from ._handle import AsyncHandle, BlockingHandle
+from ._handle import AsyncHandle, BlockingHandle, blocks_close
 from ._leases import Leases, WorkerConfig, untried
 from ._registry import Decoder
 from ._runtime import GRACE_PERIOD, Waiter, call_soon, drive, log
@@ -49,13 +49,14 @@ class Reject(Exception):
     """A handler raises this to move its event to the dead-letter queue without retries."""
 
 
-def _outcome_of(job: Job[Any], error: BaseException) -> proto.Settlement:
+def _outcome_of(job: Job[Any], error: BaseException, queue: str) -> proto.Settlement:
     text = str(error) if isinstance(error, Retry | Reject | DecodeError) else repr(error)
     reason = text.encode(errors="replace")[:1000].decode(errors="ignore")
     if isinstance(error, Reject | DecodeError):
         return proto.Settlement(reject=reason or "rejected")
     if not isinstance(error, Retry | asyncio.CancelledError):
-        log.error("attempt %d at offset %d of lane %s failed", job.tries, job.offset, job.lane, exc_info=error)
+        message = "attempt %d at offset %d of lane %s failed in %s"
+        log.error(message, job.tries, job.offset, job.lane, queue, exc_info=error)
     return proto.Settlement(give_back=proto.GiveBack(reason=reason, delay_ms=getattr(error, "delay_ms", None)))
 
 
@@ -65,7 +66,7 @@ class AsyncQueueWorker(AsyncHandle, Generic[T]):
     def __init__(
         self, cluster: Cluster, waiter: Waiter, stream: str, schema: Schema[T] | None, queue: str, config: WorkerConfig
     ) -> None:
-        self._waiter, self._config = waiter, config
+        self._waiter, self._config, self._name = waiter, config, f"queue {queue} of stream {stream}"
         self._decoder = Decoder(cluster, waiter, stream, schema) if schema else None
         self._resource = self._leases = Leases(cluster, stream, queue, config)
         self._tasks: set[asyncio.Task[proto.Settlement]] = set()
@@ -96,6 +97,7 @@ class AsyncQueueWorker(AsyncHandle, Generic[T]):
             raise
         running.result()
 
+    @blocks_close("a handler cannot close its own worker or client, which would wait for it; call worker.stop()")
     async def _handle(self, handler: _Handler, job: Job[Any]) -> proto.Settlement:
         try:
             if self._decoder:
@@ -105,7 +107,7 @@ class AsyncQueueWorker(AsyncHandle, Generic[T]):
         except BaseException as error:
             if isinstance(error, KeyboardInterrupt | SystemExit) and not self._waiter.is_blocking:
                 raise
-            return _outcome_of(job, error)
+            return _outcome_of(job, error, self._name)
         return proto.Settlement(done=True)
 
     def _start_task(self, loop: asyncio.AbstractEventLoop, handler: _Handler, job: Job[Any]) -> _Started:

@@ -82,7 +82,12 @@ fn files_are_applied_compared_exported_and_pruned() {
     run_ok("service-account create admin");
     for (correct, mistake, code, expected) in [
         ("partitions: 8", "partitions: 2", 3, "cannot reduce the partitions"),
-        ("partitions: 8", "partitions: 8\n  regions: [uk]", 2, "region uk does not exist"),
+        (
+            "partitions: 8",
+            "partitions: 8\n  regionRetention: {uk: {retention: 1d}}",
+            2,
+            "region uk does not exist",
+        ),
         ("partitions: 8", "partitions: 8\n  minRegions: 5", 2, "spec.minRegions of 5 is too high"),
         ("integer", "string", 3, "the schema is incompatible"),
         ("{name: checkout,", "{name: admin,", 3, "has no home tenant"),

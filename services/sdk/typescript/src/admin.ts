@@ -25,9 +25,10 @@ export class Admin {
   /** @internal */
   constructor(private readonly cluster: Cluster) {}
 
-  /** Creates a stream. It also succeeds if the stream exists with the same settings. */
-  async createStream(name: string, settings: StreamSettings, options?: CallOptions): Promise<Stream> {
-    return streamOf(await this.call(streams.createStream, { stream: this.cluster.ref(name), settings }, options));
+  /** Creates a stream. The default is one partition. It also succeeds if the stream exists with the same settings. */
+  async createStream(name: string, settings: StreamSettings = {}, options?: CallOptions): Promise<Stream> {
+    const request = { stream: this.cluster.ref(name), settings: { ...settings, partitions: settings.partitions ?? 1 } };
+    return streamOf(await this.call(streams.createStream, request, options));
   }
 
   async getStream(name: string, options?: CallOptions): Promise<Stream> {

@@ -35,6 +35,11 @@ test('a consumer reports a gap, and resumes after a broken connection', async (t
   assert.deepEqual([seen, gaps.map(({ first }) => first)], [['a', 'c'], [1n]]);
 });
 
+test('a stream has one partition by default', async (t) => {
+  const { client } = await setUp(t);
+  assert.equal((await client.admin.createStream('new')).settings?.partitions, 1);
+});
+
 test('invalid start positions are rejected', async (t) => {
   const { client } = await setUp(t);
   assert.throws(() => client.consumer('s', { from: { cursor: 'nonsense' } }), { reason: 'BAD_CURSOR' });
@@ -52,6 +57,17 @@ test('an event whose iteration throws is redelivered, and earlier ones are not',
   }, /failed/);
   await assert.rejects(collect(member), { reason: 'CLOSED' });
   assert.deepEqual(textOf(await collect(client.groupConsumer('s', 'g'), 1)), ['b']);
+});
+
+test('a member rejects an overlapping next(), which would commit an event that nobody has seen', async (t) => {
+  const { client, fill } = await setUp(t);
+  const events = client.groupConsumer('s', 'g')[Symbol.asyncIterator]();
+  const pending = events.next();
+  const overlapping = assert.rejects(events.next(), { reason: 'INVALID_ARGUMENT' });
+  await fill('a', 'b');
+  await overlapping;
+  assert.deepEqual(textOf([(await pending).value!, (await events.next()).value!]), ['a', 'b']);
+  await events.return();
 });
 
 test('members share partitions without repeats, and commit when the client closes', async (t) => {
@@ -163,6 +179,7 @@ test("a handler's result decides the event's fate", async (t) => {
     [values('s.q.dead').sort(), delays, control.warnings.length],
     [['rejects', 'throws', 'undefined'], [900_000n], 6],
   );
+  assert.match(control.warnings.join('\n'), /^attempt 2 at .* of stream s failed in queue q: .*\n +at /m);
 });
 
 test('a worker limits concurrency, extends leases and finishes its handlers when it stops', async (t) => {

@@ -54,6 +54,7 @@ export interface GroupEvent<V = Buffer> extends ConsumedEvent<V> {
 /**
  * A member of a consumer group. It joins when a `for await` loop starts, and commits and leaves when that loop ends.
  * An event counts as processed when the loop asks for the next one, so an event whose iteration throws is redelivered.
+ * Adapters that read ahead, such as `Readable.from`, would therefore commit events that are not yet processed.
  */
 export class GroupConsumer<V = Buffer> implements AsyncIterable<GroupEvent<V>> {
   readonly #reader: Reader<V>;
@@ -107,7 +108,27 @@ export class GroupConsumer<V = Buffer> implements AsyncIterable<GroupEvent<V>> {
     throw new MeridianError('PARTITIONS_LOST', message);
   }
 
-  async *[Symbol.asyncIterator](): AsyncGenerator<GroupEvent<V>, void> {
+  [Symbol.asyncIterator](): AsyncGenerator<GroupEvent<V>, void> {
+    const events = this.#run();
+    const next = events.next.bind(events);
+    let isWaiting = false;
+    // A generator would queue an overlapping call, and so commit the event of a promise that lost a `Promise.race`.
+    events.next = async () => {
+      if (isWaiting) {
+        const message = `the previous next() of group ${this.group} is still pending; keep its promise and await it again`;
+        throw new MeridianError('INVALID_ARGUMENT', message);
+      }
+      isWaiting = true;
+      try {
+        return await next();
+      } finally {
+        isWaiting = false;
+      }
+    };
+    return events;
+  }
+
+  async *#run(): AsyncGenerator<GroupEvent<V>, void> {
     if (this.#state !== 'new') throw this.#state === 'closed' ? closedError('group consumer') : concurrentLoopError();
     const stop = () => {
       this.#state = 'stopping';

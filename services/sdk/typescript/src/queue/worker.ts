@@ -24,7 +24,7 @@ import { type Cluster, type Node, PROGRESS_TIMEOUT_MS, RegionPin, Retrier } from
 import { DAY_MS, measurePause, Notifier, now, sleep, Timer, yieldIfBusy } from '../time.js';
 import { withTrace } from '../tracing.js';
 import { DecodeError, Deserializer, type SchemaOptions } from '../typed/registry.js';
-import { type Job, type Outcome, outcomeOfError, RejectJob, UNTRIED } from './job.js';
+import { type Job, type Outcome, outcomeOfError, RejectJob, RetryJob, UNTRIED } from './job.js';
 
 const { receive, settle } = QueueService.method;
 const MAX_EVENTS_PER_CALL = 1000;
@@ -163,7 +163,7 @@ export class Worker<V> {
         return this.handler({ ...event, tries: leased.tries, signal: lost.signal, extend });
       };
       const isExtendable = !lost.signal.aborted && now() - lease.renewedAt < (2 * lease.ms) / 3;
-      if (isExtendable && !this.#isStopping) outcome = await this.#outcomeOf(raw, handle);
+      if (isExtendable && !this.#isStopping) outcome = await this.#outcomeOf(raw, leased.tries, handle);
     } catch (error) {
       this.#fail(error);
     }
@@ -174,14 +174,16 @@ export class Worker<V> {
     this.#changed.notify();
   }
 
-  async #outcomeOf(event: ConsumedEvent, handle: () => unknown): Promise<Outcome> {
+  async #outcomeOf(event: ConsumedEvent, tries: number, handle: () => unknown): Promise<Outcome> {
     try {
       await withTrace(event, handle);
       return { case: 'done', value: true };
     } catch (error) {
-      const where = `offset ${event.offset} of partition ${event.lane.partition} in queue ${this.queue}`;
+      const where = `offset ${event.offset} of partition ${event.lane.partition} of stream ${this.stream}`;
+      const isIntended = error instanceof RetryJob || error instanceof RejectJob;
+      const cause = (!isIntended && error instanceof Error ? error.stack : undefined) ?? messageOf(error);
       if (this.options.onError) this.options.onError(error, event);
-      else this.cluster.logger.warn(`the handler failed for ${where}: ${messageOf(error)}`);
+      else this.cluster.logger.warn(`attempt ${tries} at ${where} failed in queue ${this.queue}: ${cause}`);
       return outcomeOfError(error);
     }
   }

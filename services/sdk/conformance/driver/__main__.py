@@ -68,7 +68,7 @@ class Run:
 
         # Failover scenarios mostly wait for a timeout, so they run beside the others.
         failovers = [
-            self.attempt(name, client, run_failover(spec, f"{name}-{client.name}", cluster, agent))
+            self.attempt(name, client, run_failover(spec, f"{name}-{client.name}", cluster, client.name, agent))
             for name, spec in FAILOVER.items()
             if name in self.scenarios
         ]

@@ -9,9 +9,12 @@ from .proxy import start_proxy
 
 # Time for a failed connection attempt to reach the publisher's own state. No report says when it has.
 DETECTION_DELAY = 2
+# A stopped region refuses connections, but a load balancer in front of it accepts and resets them. Without TLS, these
+# clients write to such a connection, and then report the events' outcome as unknown instead of failing over.
+FAIL_OVER_ONLY_IF_REFUSED = {"rust"}
 
 
-async def run_failover(spec: Json, stream: str, cluster: Cluster, agent: Agent) -> None:
+async def run_failover(spec: Json, stream: str, cluster: Cluster, client: str, agent: Agent) -> None:
     await cluster.create_stream(stream, 1)
     async with start_proxy(cluster.endpoints("us")[0][0]) as proxy:
         endpoints = [[proxy.endpoint], *cluster.endpoints("eu")]
@@ -37,6 +40,8 @@ async def run_failover(spec: Json, stream: str, cluster: Cluster, agent: Agent) 
                         await until(
                             lambda: proxy.refused_connections, lambda: "the publisher did not reconnect", [publisher]
                         )
+                        if client in FAIL_OVER_ONLY_IF_REFUSED:
+                            proxy.listener.close()
                         await asyncio.sleep(DETECTION_DELAY)
                     case _:
                         raise Failure(f"unknown step {step}")

@@ -14,6 +14,7 @@ class Proxy:
         self.is_down = False
         self.refused_connections = 0
         self.writers: set[asyncio.StreamWriter] = set()
+        self.listener: asyncio.Server
 
     def cut_connections(self) -> None:
         for writer in self.writers:
@@ -41,7 +42,7 @@ class Proxy:
 @contextlib.asynccontextmanager
 async def start_proxy(target: str) -> AsyncIterator[Proxy]:
     proxy = Proxy(target)
-    server = await asyncio.start_server(proxy.serve, "127.0.0.1", 0)
+    server = proxy.listener = await asyncio.start_server(proxy.serve, "127.0.0.1", 0)
     proxy.endpoint = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     try:
         yield proxy

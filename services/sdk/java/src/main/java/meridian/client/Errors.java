@@ -21,7 +21,7 @@ final class Errors {
   static final Metadata.Key<byte[]> STATUS_DETAILS = Metadata.Key.of("grpc-status-details-bin", Metadata.BINARY_BYTE_MARSHALLER);
   private static final Metadata.Key<String> REQUEST_ID = Metadata.Key.of("x-request-id", Metadata.ASCII_STRING_MARSHALLER);
   /** gRPC's description of a plain HTTP response, except with the statuses that a proxy returns while a node is down. */
-  private static final Pattern NOT_GRPC = Pattern.compile("HTTP status code (?!429|50[234])(\\d+)\\s+invalid content-type");
+  private static final Pattern NOT_GRPC = Pattern.compile("HTTP status code (?!429|50[234])(\\d+)\\s+(?:invalid|missing) content-type");
 
   private Errors() {}
 

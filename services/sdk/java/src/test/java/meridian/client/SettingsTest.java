@@ -7,6 +7,7 @@ import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.nio.file.attribute.PosixFilePermissions;
+import java.util.List;
 import java.util.Map;
 import meridian.client.shaded.io.grpc.Metadata;
 import meridian.client.shaded.io.grpc.Status;
@@ -42,8 +43,10 @@ class SettingsTest {
   @Test
   void aPlainHttpResponseIsFinalUnlessAProxyReportsAnOutage() {
     Map.of(405, "FOREIGN", 503, "UNREACHABLE").forEach((code, reason) -> {
-      Status status = Status.UNKNOWN.withDescription("HTTP status code " + code + "\ninvalid content-type: null\ntrailers: Metadata()");
-      assertEquals(reason, Errors.of(status, new Metadata(), new Endpoint("localhost", 1, false)).reason());
+      for (String problem : List.of("invalid content-type: text/html", "missing content-type in response headers")) {
+        Status status = Status.UNKNOWN.withDescription("HTTP status code " + code + "\n" + problem + "\ntrailers: Metadata()");
+        assertEquals(reason, Errors.of(status, new Metadata(), new Endpoint("localhost", 1, false)).reason());
+      }
     });
   }
 

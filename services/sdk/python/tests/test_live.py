@@ -126,7 +126,7 @@ def test_contract_violation_fails_only_its_event(live):
     called = []
     for delivery in deliveries:
         delivery.add_done_callback(lambda done: called.append(done.done()))
-    with pytest.raises(PublishError, match="BAD_BATCH: 1 events were not published"):
+    with pytest.raises(PublishError, match="BAD_BATCH: 1 event was not published"):
         publisher.flush()
     assert called == [True] * 4
     assert [deliveries[n].result().offset for n in (0, 1, 3)] == [0, 1, 2]

@@ -160,7 +160,7 @@ def test_ignored_failure_is_raised_once(fake, client):
     assert not caught.value.may_be_stored
     publisher.flush()
     publisher.send("ignored")
-    with pytest.raises(PublishError, match="1 events were not published"):
+    with pytest.raises(PublishError, match="1 event was not published"):
         publisher.flush()
     fake.fail_publishes(None)
     publisher.publish("stored")
@@ -178,7 +178,7 @@ def test_full_buffer_blocks_and_close_reports_pending_events(fake, intercept):
             with pytest.raises(TimeoutError):
                 await publisher.flush(0.05)
             assert not blocked.done() and not delivery.done()
-            with pytest.raises(PublishError, match="1 events were not published"):
+            with pytest.raises(PublishError, match="1 event was not published"):
                 await publisher.close(0)
             with pytest.raises(ClosedError):
                 await blocked

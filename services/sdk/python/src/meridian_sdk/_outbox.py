@@ -293,7 +293,7 @@ class Outbox:
         self.used_bytes -= batch.size
         batch.outcome, batch.records = outcome, []
         if isinstance(outcome, PublishError):
-            log.warning("failed to publish %d events to stream %s: %s", batch.count, self._name, outcome)
+            log.warning("failed to publish %d event(s) to stream %s: %s", batch.count, self._name, outcome)
             self._failed.append(batch)
             if len(self._failed) > 1000:
                 self._count_oldest_failure()
@@ -310,5 +310,6 @@ class Outbox:
         while self._failed:
             self._count_oldest_failure()
         (count, first), self._older_failures = self._older_failures, (0, None)
-        prefix = f"{count} events were not published to stream {self._name}; the first error: "
+        subject = "1 event was" if count == 1 else f"{count} events were"
+        prefix = f"{subject} not published to stream {self._name}; the first error: "
         return PublishError(first, first.may_be_stored, prefix) if first else None

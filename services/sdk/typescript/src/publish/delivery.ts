@@ -15,6 +15,8 @@ export interface Ack {
   readonly missingRegions: number;
 }
 
+const eventCount = (count: number) => (count === 1 ? '1 event' : `${count} events`);
+
 /** Counts the failed events whose error the application has not seen. */
 export class FailureLog {
   #first: PublishError | undefined;
@@ -46,7 +48,7 @@ export class FailureLog {
     [this.#first, this.#count] = [undefined, 0];
     if (!first) return;
     const error = new PublishError(first, first.mayBeStored);
-    error.message = `${count} events of stream ${this.stream} failed; the first error is: ${first.message}`;
+    error.message = `${eventCount(count)} of stream ${this.stream} failed; the first error is: ${first.message}`;
     throw error;
   }
 
@@ -57,7 +59,9 @@ export class FailureLog {
     if (!first) return;
     this.#first ??= first.error;
     this.#count += count;
-    this.logger.warn(`${count} events of stream ${this.stream} failed and were not awaited: ${messageOf(first.error)}`);
+    this.logger.warn(
+      `${eventCount(count)} of stream ${this.stream} failed without being awaited: ${messageOf(first.error)}`,
+    );
   }
 }
 

@@ -94,6 +94,9 @@ def check_queue(
             if kind is Kind.HANDLED and member not in void:
                 handlers[number] = member
             continue
+        # A worker can be suspended just before it starts a handler, and resume after a later attempt.
+        if member in void and event.tries < tries[number]:
+            continue
         got = f"{member} got event {number}"
         require(number not in holders, f"{got}, which {holders.get(number)} holds")
         require(may_repeat or number not in handlers, f"{got}, which {handlers.get(number)} had handled")

@@ -65,6 +65,8 @@ class InvariantsTest(unittest.TestCase):
         check_queue(failed + again)
         check_queue(held + again, stopped=["a"])
         check_queue(handled("a", first) + again, may_repeat=True)
+        check_queue(again + held, stopped=["a"])
+        self.fails("as attempt 1 after", check_queue, again + held, stopped=["c"], may_repeat=True)
         self.fails("holds", check_queue, held + again)
         self.fails("had handled", check_queue, handled("a", first) + again)
         self.fails("as attempt 1", check_queue, handled("a", first, first), may_repeat=True)

@@ -44,15 +44,24 @@ class Agent:
     def __init__(self, process: Process, log: Path) -> None:
         self.process = process
         self.actors: dict[str, Actor] = {}
+        self.unwritten = bytearray()
         self.transcript = log.open("a", buffering=1)
         self.reader = asyncio.create_task(self.read_reports())
 
     def write(self, command: Json) -> None:
         line = json.dumps(command, ensure_ascii=False)
         self.log(">", line)
-        assert self.process.child.stdin
-        if not self.reader.done():
-            self.process.child.stdin.write(line.encode() + b"\n")
+        if not self.unwritten:
+            asyncio.get_running_loop().call_soon(self.flush)
+        self.unwritten += line.encode() + b"\n"
+
+    def flush(self) -> None:
+        """Writes a step's commands at once, so that a client with one batch in flight puts its events in that batch."""
+        stdin = self.process.child.stdin
+        assert stdin
+        if not self.reader.done() and not stdin.is_closing():
+            stdin.write(bytes(self.unwritten))
+        self.unwritten.clear()
 
     def log(self, direction: str, line: str) -> None:
         print(f"{time.time():.3f} {direction} {line[:500]}", file=self.transcript)

@@ -11,7 +11,7 @@ import meridian.client.shaded.v1.Skipped;
 import meridian.client.shaded.v1.SubscribeResponse;
 import org.junit.jupiter.api.Test;
 
-/** What FakeBus offers beyond a real cluster. ClientTest checks that the two behave alike. */
+/** Tests the features that only FakeBus has. ClientTest checks that it behaves like a real cluster. */
 class FakeBusTest {
   @Test
   void groupCommitsPastTransactionMarkers() {

@@ -183,13 +183,11 @@ tests:
   - name: MeridianEventsMissed
     interval: 1m
     input_series:
-      - {series: 'meridian_gap_events{region="eu",job="meridian",instance="eu-1"}', values: '0+0x5 500+0x1500'}
-      - {series: 'meridian_gap_events{region="us",job="meridian",instance="us-1"}', values: '0+0x1500'}
+      - {series: 'meridian_gap_events{region="eu",job="meridian",instance="eu-1"}', values: '0+0x5 500+0x10'}
+      - {series: 'meridian_gap_events{region="us",job="meridian",instance="us-1"}', values: '0+0x15'}
     promql_expr_test:
       - {expr: *firing, eval_time: 5m, exp_samples: []}
       - {expr: *firing, eval_time: 6m, exp_samples: [{labels: '{alertname="MeridianEventsMissed"}', value: 1}]}
-      # The gap is still listed, but is more than a day old.
-      - {expr: *firing, eval_time: 1447m, exp_samples: []}
 
   - name: MeridianTransactionStalled
     interval: 1m

@@ -110,7 +110,7 @@ fn alert_rules_fire_on_time() {
         return;
     };
     let dir = repository_root().join("infra/observability");
-    run_tool(&promtool, &["test", "rules", "alerts.test.yml"], &dir);
+    run_tool(&promtool, &["test", "rules", "alerts.test.yml", "alerts.hourly.test.yml"], &dir);
     run_tool(&promtool, &["check", "config", "--syntax-only", "prometheus.yml"], &dir);
 }
 

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use meridian_metadata::driver;
+use meridian_driver as driver;
 use rand::RngExt as _;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 

@@ -73,6 +73,11 @@ pub const LAYER_RULES: &[LayerRule] = &[
         forbidden_libraries: &["axum", "meridian-storage", "meridian-batch"],
     },
     LayerRule {
+        name: "meridian-driver",
+        may_import: &["meridian-types", "meridian-metadata"],
+        forbidden_libraries: FORBIDDEN_IN_PURE_CRATES,
+    },
+    LayerRule {
         name: "meridian-shard",
         may_import: &["meridian-types", "meridian-batch", "meridian-storage"],
         forbidden_libraries: &["tonic", "prost", "rocksdb", "openraft", "axum", "hyper-util", "tower"],
@@ -91,6 +96,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
             "meridian-wire",
             "meridian-storage",
             "meridian-metadata",
+            "meridian-driver",
             "meridian-shard",
             "meridian-mirror",
             "meridian-schema-store",
@@ -585,6 +591,7 @@ pub const LAYER_RULES: &[LayerRule] = &[
 ];
 
 const ALL_CRATES: &[&str] = &[
+    "meridian-driver",
     "meridian-quota",
     "meridian-rating",
     "meridian-ledger",

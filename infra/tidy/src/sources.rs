@@ -79,7 +79,7 @@ pub const PURE_CORES: &[&str] = &[
     "services/api/kafka/src/topics/replicas",
     "services/api/kafka/src/topics/settings",
     "services/api/kafka/src/topics/time_search",
-    "services/replication/metadata/src/driver",
+    "services/replication/driver/src",
     "services/common/batch/src",
     "services/tools/check/src/rules",
 ];

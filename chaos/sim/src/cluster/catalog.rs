@@ -131,7 +131,7 @@ impl SimCluster {
             process.ensure_host(id, *shard, origin);
         }
         self.trace.write_line(self.now_us, format_args!("{id} of region {region} learns from the catalog"));
-        self.step_drivers_on(id, &meridian_metadata::driver::Input::DesiredShards(shards));
+        self.step_drivers_on(id, &meridian_driver::Input::DesiredShards(shards));
         for region in self.update_links(pid) {
             self.schedule_after(0, Event::LinkConnect(pid, region));
         }

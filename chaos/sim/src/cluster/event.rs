@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use meridian_metadata::driver;
+use meridian_driver as driver;
 use meridian_mirror::{FeedEffect, FeedInput, LinkEffect, RejectReason};
 use meridian_shard::{Ack, DamagedRange, Message, Publish, PublishRejection, RequestId};
 use meridian_types::{Boot, LeaderEpoch, NodeId, Seq, ShardId};

@@ -1,6 +1,6 @@
 //! Coverage labels for the branches of the cores: replica roles, inputs and effects.
 
-use meridian_metadata::driver;
+use meridian_driver as driver;
 use meridian_metadata::placement::PlacementChange;
 use meridian_mirror::{ConnectionsInput, FeedInput, LinkEffect, LinkInput, RejectReason};
 use meridian_shard::{Effect, FenceResponse, Input, Message, ShardKind};

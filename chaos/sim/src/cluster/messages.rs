@@ -1,6 +1,6 @@
 //! Simulates messages within a region, which can be delayed, duplicated, or lost with their connection.
 
-use meridian_metadata::driver::Input as DriverInput;
+use meridian_driver::Input as DriverInput;
 use meridian_shard::checkpoint_queue::FrameSource;
 use meridian_shard::{Input, LogPoint, Message, ShardKind};
 use meridian_storage::Promise;

@@ -344,7 +344,7 @@ impl SimCluster {
             Event::EndLeadership(group, leadership) => self.end_leadership(group, leadership),
             Event::ProposalCommitted { group, command } => self.commit_proposal(group, command),
             Event::ProposalLost { group, leadership } => {
-                self.step_driver(group, leadership, meridian_metadata::driver::Input::ProposalFailed);
+                self.step_driver(group, leadership, meridian_driver::Input::ProposalFailed);
             }
             Event::ApplyPlacement(id) => self.apply_placement(id),
             Event::ApplyCatalog(id) => self.apply_catalog(id),

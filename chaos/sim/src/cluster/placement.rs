@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use meridian_metadata::driver::{Config, Effect, Heartbeat, Input, LeaderReport, PlacementDriver};
+use meridian_driver::{Config, Effect, Heartbeat, Input, LeaderReport, PlacementDriver};
 use meridian_metadata::members::{
     DesiredMember, LeaderView, MemberState, MembershipStep, VoterPolicy, next_membership_step,
 };

@@ -1,6 +1,6 @@
 //! Steps replicas and executes their effects, as the production shard task does.
 
-use meridian_metadata::driver;
+use meridian_driver as driver;
 use meridian_metadata::placement::ElectedLeader;
 use meridian_shard::{Effect, Election, FenceResponse, Input, LogPoint, Message, ReplicaSet, frame_effects};
 use meridian_storage::{Entry, FrameEffects, FrameKind, FrameLocation};

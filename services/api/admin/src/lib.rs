@@ -8,6 +8,7 @@ pub mod admin;
 pub mod backup_service;
 mod digest_stream;
 mod gap_holders;
+pub mod homes;
 pub mod operate;
 pub mod read_server;
 pub mod streams;

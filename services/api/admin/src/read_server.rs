@@ -21,6 +21,8 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use crate::admin::Admin;
 use crate::digest_stream::{DigestResponses, stream_digests};
+use crate::homes::cut::local_fenced_ends;
+use meridian_gateway::publish::forwarded::{MAX_FORWARDED_BATCHES, store_forwarded_batches};
 use meridian_reads::backlog::local_data_at_risk;
 use meridian_reads::digest_progress::DigestProgress;
 use meridian_reads::digests::parse_ranges;
@@ -176,6 +178,33 @@ impl v1::read_service_server::ReadService for ReadServer {
     type WatchLanesStream = Pin<Box<dyn Stream<Item = Result<v1::WatchLanesResponse, Status>> + Send>>;
     type ReadLaneStream = Pin<Box<dyn Stream<Item = Result<v1::ReadLaneResponse, Status>> + Send>>;
     type ReadDigestsStream = DigestResponses;
+    type PublishAtHomeStream = ReceiverStream<Result<v1::PublishAtHomeResponse, Status>>;
+
+    async fn publish_at_home(
+        &self,
+        request: Request<Streaming<v1::PublishAtHomeRequest>>,
+    ) -> Result<Response<Self::PublishAtHomeStream>, Status> {
+        let (_, extensions, mut requests) = request.into_parts();
+        let first_request = requests.message().await?.unwrap_or_default();
+        let (admin, _) = self.authenticate_any_region(first_request.call.as_ref(), &extensions)?;
+        admin.check_ready()?;
+        let (responses, response_rx) = mpsc::channel(MAX_FORWARDED_BATCHES);
+        tokio::spawn(store_forwarded_batches(admin.gateway().clone(), requests, responses));
+        Ok(Response::new(ReceiverStream::new(response_rx)))
+    }
+
+    async fn read_fenced_ends(
+        &self,
+        request: Request<v1::ReadFencedEndsRequest>,
+    ) -> Result<Response<v1::ReadExtentsResponse>, Status> {
+        let (_, extensions, request) = request.into_parts();
+        let (admin, node) = self.authenticate_any_region(request.call.as_ref(), &extensions)?;
+        let stream = StreamId(request.stream_id);
+        check_may_read_stream(&admin, node, stream)?;
+        let (extents, other_shards) = local_fenced_ends(&admin, stream, request.revision).await?;
+        let not_here = other_shards.into_iter().map(v1::ShardRef::from).collect();
+        Ok(Response::new(v1::ReadExtentsResponse { lanes: extents_to_wire(extents), not_here }))
+    }
 
     async fn watch_lanes(
         &self,

@@ -52,7 +52,7 @@ impl Gateway {
     ) -> Result<(Outcome, BTreeSet<NodeId>), ApiError> {
         let catalog = self.catalog();
         let nodes_before_change: BTreeSet<NodeId> = catalog.state().nodes().map(|node| node.id).collect();
-        let may_add_lanes = matches!(change, Change::CreateStream(_) | Change::UpdateStream(_));
+        let may_add_lanes = change.may_add_partitions();
         let (outcome, entry_count) = self.propose_with_entry_count(change, timeout).await?;
         let committed_at = Instant::now();
         let confirm_deadline = confirm_deadline.max(committed_at + MIN_PROPAGATION_TIMEOUT);

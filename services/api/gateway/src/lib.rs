@@ -10,6 +10,7 @@ pub mod catalog_changes;
 pub mod event_service;
 pub mod gateway;
 pub mod grpc_web;
+pub mod late_events;
 pub mod publish;
 pub mod quotas;
 pub mod schemas;

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use meridian_access::{ScramProof, Signature};
 use meridian_batch::Codec;
+use meridian_types::home::StreamHome;
 use meridian_types::{
     Lane, NodeId, Offset, Origin, Partition, RegionName, StreamId, StreamName, TenantName, Timestamp,
 };
@@ -174,6 +175,11 @@ pub trait Caller: Clone + Send + Sync + 'static {
     /// INVALID_ARGUMENT if the client may act for several tenants, since the Kafka protocol cannot name one.
     fn tenant(&self) -> Result<TenantName, ApiError>;
 
+    /// Returns the tenant's defaults for the topics and groups that the client creates.
+    fn defaults(&self) -> v1::KafkaDefaults {
+        v1::KafkaDefaults::default()
+    }
+
     /// Returns the node that coordinates `group`. Every node gives the same answer, except briefly after the
     /// coordinator changes.
     fn coordinator(&self, group: &str) -> Option<NodeId>;
@@ -268,6 +274,11 @@ pub struct StreamView {
     pub partition_leaders: Vec<Option<NodeId>>,
     /// Rules that the topic configuration imposes on Kafka producers.
     pub topic_rules: TopicRules,
+    /// Set for a home stream. Its only writer region is then this one, with the home's `view_origin`, so that its topic
+    /// has stream offsets.
+    pub home: Option<Arc<StreamHome>>,
+    /// Whether this region is the stream's home.
+    pub is_home_region: bool,
 }
 
 /// The topic settings that apply to each produced batch. See [`topic_rules`](crate::topic_rules).

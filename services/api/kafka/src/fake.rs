@@ -113,6 +113,8 @@ impl FakeBackend {
             ],
             partition_leaders: vec![Some(LOCAL_NODE); partition_count as usize],
             topic_rules: TopicRules::default(),
+            home: None,
+            is_home_region: false,
         });
         for partition in (0..partition_count).map(Partition) {
             for origin in [LOCAL_ORIGIN, REMOTE_ORIGIN] {

@@ -96,7 +96,7 @@ impl Reads {
     }
 }
 
-pub(crate) fn extents_from_wire(response: &v1::ReadExtentsResponse) -> Result<Vec<Extent>, ApiError> {
+pub fn extents_from_wire(response: &v1::ReadExtentsResponse) -> Result<Vec<Extent>, ApiError> {
     response.lanes.iter().map(extent_from_wire).collect()
 }
 

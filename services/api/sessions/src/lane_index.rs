@@ -6,6 +6,7 @@ use meridian_reads::lane_index::query_local_lane_index;
 use meridian_types::{Lane, Offset, Timestamp};
 use meridian_wire::{ApiError, v1};
 
+use crate::home_view::{earliest_offset, stored_lanes};
 use crate::session::ProtocolSession;
 
 impl ProtocolSession {
@@ -22,7 +23,14 @@ impl ProtocolSession {
         time: Option<Timestamp>,
     ) -> Result<Option<Offset>, ApiError> {
         let request = v1::ReadLaneIndexRequest { time_ms: time.map(|time| time.0), ..Default::default() };
-        Ok(self.query_lane_index(lane, request).await?.at.map(Offset))
+        let Some(home) = self.home_of_view(lane)? else {
+            return Ok(self.query_lane_index(lane, request).await?.at.map(Offset));
+        };
+        let mut positions = Vec::new();
+        for stored in stored_lanes(&home, lane) {
+            positions.push((stored, self.query_lane_index(stored, request.clone()).await?.at.map(Offset)));
+        }
+        Ok(earliest_offset(&home, positions))
     }
 
     /// Returns the idempotent and transactional producers of a lane. Requires permission to publish to the lane or read
@@ -38,7 +46,12 @@ impl ProtocolSession {
                 .map_err(|error| self.0.read_call.record_rejection(error))?;
         }
         let request = v1::ReadLaneIndexRequest { with_producers: true, ..Default::default() };
-        Ok(self.query_lane_index(lane, request).await?.producers)
+        let Some(home) = self.home_of_view(lane)? else { return Ok(self.query_lane_index(lane, request).await?.producers) };
+        let mut producers = self.query_lane_index(Lane { origin: home.origin, ..lane }, request).await?.producers;
+        for offset in producers.iter_mut().filter_map(|producer| producer.transaction_start.as_mut()) {
+            *offset = home.stream_offset(lane.partition, home.origin, Offset(*offset)).unwrap_or_default().0;
+        }
+        Ok(producers)
     }
 
     async fn query_lane_index(

@@ -5,6 +5,8 @@
 //! results.
 
 pub mod accept;
+mod home_reads;
+mod home_view;
 mod kafka_membership;
 mod lane_index;
 pub mod publish;

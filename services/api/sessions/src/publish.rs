@@ -14,6 +14,9 @@ use meridian_gateway::publish::durability::FramePosition;
 use meridian_transport::byte_budget::BytePermit;
 use meridian_transport::call_limits::BATCH_OVERHEAD_BYTES;
 
+/// Kafka's offset -1, for an event that a forced move has cut off, and that has no stream offset yet.
+const UNKNOWN_OFFSET: Offset = Offset(u64::MAX);
+
 impl ProtocolSession {
     /// Publishes a RecordBatch v2 and waits up to `timeout` until it is as durable as the stream requires. Returns the
     /// offset of its first event, also for a duplicate. Batches of one partition are appended in the order in which
@@ -93,7 +96,9 @@ impl ProtocolSession {
                 too_few_regions_error(&stream_row, &storage_outcome).with("offset", first_batch_ack.offset)
             );
         }
-        Ok(Offset(first_batch_ack.offset))
+        let (catalog, offset) = (gateway.catalog().state(), Offset(first_batch_ack.offset));
+        let Some((home, frame)) = catalog.homes().get(stream).zip(frame) else { return Ok(offset) };
+        Ok(home.stream_offset(partition, frame.shard.origin, offset).unwrap_or(UNKNOWN_OFFSET))
     }
 }
 

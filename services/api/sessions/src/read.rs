@@ -100,9 +100,8 @@ pub struct LaneExtent {
 type LaneBounds = Result<(Offset, Offset, Offset), ApiError>;
 
 impl ProtocolSession {
-    /// Reads lanes without waiting for new events, and returns one result per lane. A result has no batches if the lane
-    /// has no new events, the node lacks memory, or the session has greatly exceeded a quota.
-    pub async fn read(&self, fetches: &[LaneFetch]) -> Vec<Result<FetchedLane, ApiError>> {
+    /// Implements [`ProtocolSession::read`] for stored lanes.
+    pub(crate) async fn read_stored_lanes(&self, fetches: &[LaneFetch]) -> Vec<Result<FetchedLane, ApiError>> {
         let mut results = Vec::with_capacity(fetches.len());
         let mut remaining = fetches.iter().zip(self.lane_bounds(fetches).await);
         // Only a caller that holds no memory may wait for some, so read one lane at a time until one has batches. That
@@ -174,7 +173,7 @@ impl ProtocolSession {
         fetches.iter().map(lane_bounds_for).collect()
     }
 
-    /// Remembers how far each lane's shard has applied its log, so that `wait_for_events` can detect events appended
+    /// Remembers how far each lane's shard has applied its log, so that `wait_for_stored_lanes` can detect events appended
     /// after this read.
     fn record_read_seqs(&self, gateway: &Gateway, lanes: &[Lane]) {
         let mut last_read_seqs = self.0.last_read_seqs.lock();
@@ -299,7 +298,7 @@ impl ProtocolSession {
     }
 
     /// Waits until one of `lanes` has new events since this session last read it. May return spuriously.
-    pub async fn wait_for_events(&self, lanes: &[Lane]) {
+    pub(crate) async fn wait_for_stored_lanes(&self, lanes: &[Lane]) {
         let Ok(gateway) = self.0.read_call.authenticated_gateway() else { return };
         let watched_lanes: BTreeSet<Lane> = lanes.iter().copied().collect();
         let mut resume_seqs: BTreeMap<(StreamId, ShardId), Seq> = BTreeMap::new();
@@ -342,7 +341,7 @@ impl ProtocolSession {
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED, NOT_READY, NOT_LEADER, DAMAGED.
-    pub async fn extents(
+    pub async fn stored_extents(
         &self,
         stream: StreamId,
         since: Option<Timestamp>,

@@ -8,6 +8,7 @@ pub mod checksum;
 mod clock;
 mod cursor;
 mod hlc;
+pub mod home;
 mod ids;
 pub mod limits;
 #[doc(hidden)]

@@ -1,12 +1,48 @@
-//! Looks up producer state in a region's earlier incarnations.
+//! Loads a producer's state from the index: that of its own lane, of the region's earlier incarnations, and of a home
+//! stream's earlier homes.
+//!
+//! Only this node's index is searched. A partition keeps its shard number across incarnations, so the index has an
+//! earlier incarnation's state if the two shards have the same replica set.
 
 use meridian_storage::index::{Index, IndexError, ProducerState};
+use meridian_types::home::StreamHome;
 use meridian_types::{Incarnation, Lane, Origin, ProducerId};
 
-/// Looks up a producer's state from before a region restore, searching the newest earlier incarnation first.
+use crate::Replica;
+use crate::producers::{EarlierHome, is_newer};
+
+/// Gives a leader the state that it needs to check a producer's next batch, unless it has that state already.
 ///
-/// Only this node's index is searched. A partition keeps its shard number across incarnations, so the index has the
-/// state if the earlier shard and the current shard have the same replica set.
+/// # Errors
+/// Fails if the index cannot be read.
+pub(crate) fn load_producer(
+    replica: &mut Replica,
+    index: &Index,
+    lane: Lane,
+    id: ProducerId,
+    home: Option<&StreamHome>,
+) -> Result<(), IndexError> {
+    let key @ (stream, partition, _) = (lane.stream, lane.partition, id);
+    if replica.must_load_producer(stream, partition, id) {
+        replica.load_producer(stream, partition, id, index.producer(lane, id)?, find_past_producer(index, lane, id)?);
+    }
+    if let Some(home) = home.filter(|home| home.term > 1)
+        && let Some(producers) = replica.producers_mut().filter(|producers| producers.home_term(key) != home.term)
+    {
+        let mut newest: Option<(Origin, ProducerState)> = None;
+        for origin in home.origins().into_iter().filter(|origin| *origin != lane.origin) {
+            let state = index.producer(Lane { origin, ..lane }, id)?;
+            if let Some(state) = state.filter(|state| newest.as_ref().is_none_or(|(_, other)| is_newer(state, other))) {
+                newest = Some((origin, state));
+            }
+        }
+        let may_lack_batches = newest.is_none() || home.was_moved_by_force();
+        producers.load_earlier_home(key, EarlierHome { term: home.term, state: newest, may_lack_batches });
+    }
+    Ok(())
+}
+
+/// Looks up a producer's state from before a region restore, searching the newest earlier incarnation first.
 ///
 /// # Errors
 /// Fails if the index cannot be read.

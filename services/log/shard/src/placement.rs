@@ -1,6 +1,9 @@
 //! Defines how a shard gets its leader: from the region's placement group, or by self-election in a single-node region.
 
-use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, SetVersion, ShardId};
+use std::sync::Arc;
+
+use meridian_types::home::StreamHome;
+use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, SetVersion, ShardId, StreamId};
 
 use crate::{Election, ReplicaSet};
 
@@ -20,6 +23,11 @@ pub trait Placement: Send + Sync + 'static {
     /// Whether the shard may still append transaction markers, state rows and events of system streams.
     fn accepts_internal_writes(&self, _shard: ShardId) -> bool {
         true
+    }
+
+    /// Returns a stream's home, if it has one. Only the home may append the stream's events.
+    fn home(&self, _stream: StreamId) -> Option<Arc<StreamHome>> {
+        None
     }
 }
 

@@ -47,7 +47,30 @@ struct CachedProducer {
     last_use_counter: u64,
     state: Option<ProducerState>,
     /// The producer's state in the newest earlier incarnation that knows it. A restored region continues from there.
+    /// For a home stream, its newest state in the lane of another home.
     past_incarnation_state: Option<(Origin, ProducerState)>,
+    /// For a home stream, the term in which `past_incarnation_state` was loaded.
+    home_term: u16,
+    /// Whether the producer wrote to another home after its last batch in this lane.
+    continues_elsewhere: bool,
+    /// Whether the producer may have stored batches in another home that this node does not know of.
+    may_lack_batches: bool,
+}
+
+/// What a home stream's earlier homes know of a producer.
+pub(crate) struct EarlierHome {
+    /// The stream's current term.
+    pub term: u16,
+    pub state: Option<(Origin, ProducerState)>,
+    /// Whether this node may lack the producer's last batches there.
+    pub may_lack_batches: bool,
+}
+
+/// Whether `state` has a later batch than `other`, another lane's state of the same producer and partition.
+pub(crate) fn is_newer(state: &ProducerState, other: &ProducerState) -> bool {
+    let last_sequence = |state: &ProducerState| state.batches.last().map_or(-1, |batch| batch.last_sequence);
+    let lead = last_sequence(state).wrapping_sub(last_sequence(other)) & i32::MAX;
+    state.epoch > other.epoch || (state.epoch == other.epoch && (1..i32::MAX / 2).contains(&lead))
 }
 
 impl ProducerCache {
@@ -72,7 +95,7 @@ impl ProducerCache {
         state: Option<ProducerState>,
     ) {
         self.lru_clock += 1;
-        let entry = CachedProducer { last_use_counter: self.lru_clock, state, past_incarnation_state: None };
+        let entry = CachedProducer { last_use_counter: self.lru_clock, state, ..CachedProducer::default() };
         self.entries.entry((stream, partition, id)).or_insert(entry);
     }
 
@@ -87,6 +110,21 @@ impl ProducerCache {
         if let Some(entry) = self.entries.get_mut(&(stream, partition, id)) {
             entry.past_incarnation_state = Some(past_state);
         }
+    }
+
+    /// Returns the term for which [`ProducerCache::load_earlier_home`] was last called, or 0.
+    pub(crate) fn home_term(&self, key: ProducerKey) -> u16 {
+        self.entries.get(&key).map_or(0, |entry| entry.home_term)
+    }
+
+    /// Lets a loaded producer continue the sequence that it used in a stream's earlier home.
+    pub(crate) fn load_earlier_home(&mut self, key: ProducerKey, earlier: EarlierHome) {
+        let Some(entry) = self.entries.get_mut(&key) else { return };
+        entry.continues_elsewhere = earlier.state.as_ref().is_some_and(|(_, other)| {
+            entry.state.as_ref().is_none_or(|own| is_newer(other, own))
+        });
+        (entry.home_term, entry.may_lack_batches) = (earlier.term, earlier.may_lack_batches);
+        entry.past_incarnation_state = earlier.state;
     }
 
     /// Counts a producer load, and evicts producers after every `capacity / 4` loads. Otherwise, producers whose
@@ -115,7 +153,8 @@ impl ProducerCache {
         entry.last_use_counter = self.lru_clock;
         let first_sequence = producer.sequence.get();
         let past_state = entry.past_incarnation_state.as_ref();
-        let Some(state) = entry.state.as_ref().or(past_state.map(|(_, state)| state)) else {
+        let own_state = entry.state.as_ref().filter(|_| !entry.continues_elsewhere);
+        let Some(state) = own_state.or(past_state.map(|(_, state)| state)) else {
             return if first_sequence == 0 { SequenceCheck::NextInSequence } else { SequenceCheck::Expired };
         };
         if producer.epoch < state.epoch {
@@ -136,7 +175,7 @@ impl ProducerCache {
                 .find(|b| b.first_sequence == first_sequence && b.last_sequence == last_sequence)
                 .copied()
         };
-        if let Some(original) = entry.state.as_ref().and_then(find_batch) {
+        if let Some(original) = entry.state.as_ref().filter(|own| own.epoch == producer.epoch).and_then(find_batch) {
             return SequenceCheck::Duplicate(original);
         }
         if let Some((origin, past_state)) =
@@ -148,6 +187,9 @@ impl ProducerCache {
         let expected_sequence = state.batches.last().map_or(0, |b| next_sequence(b.last_sequence));
         if first_sequence == expected_sequence {
             SequenceCheck::NextInSequence
+        } else if entry.may_lack_batches {
+            // The missing batches may have been acknowledged. Clients treat OutOfSequence as a loss of data, and stop.
+            SequenceCheck::Expired
         } else {
             SequenceCheck::OutOfSequence(expected_sequence)
         }
@@ -171,6 +213,7 @@ impl ProducerCache {
         };
         let entry = self.entries.entry((stream, partition, producer.id)).or_default();
         entry.last_use_counter = self.lru_clock;
+        (entry.continues_elsewhere, entry.may_lack_batches) = (false, false);
         match &mut entry.state {
             Some(state) if state.epoch == producer.epoch => {
                 if state.batches.len() == MAX_RECENT_BATCHES {
@@ -338,6 +381,28 @@ mod tests {
             SequenceCheck::NextInSequence,
             "a new epoch resets the sequence"
         );
+    }
+
+    /// The home moved away after the second batch, and has come back after the fourth.
+    #[test]
+    fn returning_home_continues_the_sequence_of_the_other_home() {
+        let key = (LANE.0, LANE.1, ProducerId(7));
+        let origin = Origin::first(meridian_types::RegionId(4));
+        let returned_home = |may_lack_batches| {
+            let state = cache_with_batches(4).entries[&key].state.clone().map(|state| (origin, state));
+            let mut producers = cache_with_batches(2);
+            producers.load_earlier_home(key, EarlierHome { term: 3, state, may_lack_batches });
+            producers
+        };
+        let mut producers = returned_home(false);
+        assert!(matches!(check_sequence(&mut producers, 0, 20, 10), SequenceCheck::DuplicateFromPastIncarnation(..)));
+        assert_eq!(check_sequence(&mut producers, 0, 50, 1), SequenceCheck::OutOfSequence(40));
+        assert_eq!(check_sequence(&mut producers, 0, 40, 1), SequenceCheck::NextInSequence);
+
+        let mut producers = returned_home(true);
+        assert_eq!(check_sequence(&mut producers, 0, 50, 1), SequenceCheck::Expired);
+        producers.record_append(LANE, producer(0, 40), 1, (Offset(20), Seq(3), Hlc(2)));
+        assert_eq!(check_sequence(&mut producers, 0, 50, 1), SequenceCheck::OutOfSequence(41));
     }
 
     #[test]

@@ -16,7 +16,7 @@ use crate::checkpoint_batch::CheckpointBatch;
 use crate::checkpoint_queue::{CheckpointQueue, CheckpointQueueItem, FrameSource};
 use crate::handle::{Request, ShardHandle};
 use crate::message::LogPoint;
-use crate::past_producers::find_past_producer;
+use crate::past_producers::load_producer;
 use crate::pending_requests::{PendingRequests, Responder};
 use crate::traced::TracedFrame;
 use crate::{
@@ -315,9 +315,17 @@ impl TaskState {
                 if !reply.is_awaited() {
                     return;
                 }
+                let is_marker = |batch: &[u8]| BatchView::new(batch).is_ok_and(|batch| batch.is_control());
+                let (home, origin) = (self.task.placement.home(publish.stream), self.task.shard.origin);
+                if home.as_ref().is_some_and(|home| !home.accepts_events_from(origin)) && !is_marker(&publish.batch) {
+                    return reply.complete(Err(PublishRejection::NotLeader));
+                }
                 publish.request = self.pending_requests.add(Responder::Publish(reply));
-                if let Some(producer) = publish.producer {
-                    self.load_producer(publish.stream, publish.partition, producer.id);
+                let (replica, lane) = (&mut self.task.replica, Lane { stream: publish.stream, partition: publish.partition, origin });
+                if let Some(producer) = publish.producer
+                    && let Err(error) = load_producer(replica, &self.task.index, lane, producer.id, home.as_deref())
+                {
+                    self.fail_fatally(format!("the index cannot be read: {error}"));
                 }
                 if let Some(partitioning) = &mut publish.partitioning {
                     // Use the current partition count, because partitions may have been added while the batch was in
@@ -326,10 +334,7 @@ impl TaskState {
                         partitioning.current_partitions.max((self.task.partition_counts)(publish.stream));
                 }
                 let (placement, shard) = (&self.task.placement, self.task.shard);
-                let is_internal = || {
-                    publish.tenant == TenantId::SYSTEM
-                        || BatchView::new(&publish.batch).is_ok_and(|batch| batch.is_control())
-                };
+                let is_internal = || publish.tenant == TenantId::SYSTEM || is_marker(&publish.batch);
                 if placement.accepts_events(shard)
                     || (is_internal() && placement.accepts_internal_writes(shard))
                 {
@@ -427,27 +432,6 @@ impl TaskState {
             }
         });
         None
-    }
-
-    fn load_producer(
-        &mut self,
-        stream: StreamId,
-        partition: meridian_types::Partition,
-        id: meridian_types::ProducerId,
-    ) {
-        if !self.task.replica.must_load_producer(stream, partition, id) {
-            return;
-        }
-        let lane = Lane { stream, partition, origin: self.task.shard.origin };
-        let index = &self.task.index;
-        let producer_states =
-            index.producer(lane, id).and_then(|state| Ok((state, find_past_producer(index, lane, id)?)));
-        match producer_states {
-            Ok((state, past_state)) => {
-                self.task.replica.load_producer(stream, partition, id, state, past_state)
-            }
-            Err(error) => self.fail_fatally(format!("the index cannot be read: {error}")),
-        }
     }
 
     fn on_synced(&mut self, report: SyncReport) {

@@ -113,6 +113,12 @@ impl Caller for NodeCaller {
         self.session.tenant()
     }
 
+    fn defaults(&self) -> v1::KafkaDefaults {
+        let catalog = self.backend.0.0.catalog.state();
+        let tenant = self.session.tenant().ok().and_then(|name| catalog.tenant_by_name(&name));
+        tenant.and_then(|tenant| catalog.homes().kafka_defaults(tenant.id)).unwrap_or_default()
+    }
+
     fn cluster_info(&self) -> ClusterInfo {
         let BackendParts { local_node, catalog, auto_create_topics, max_transaction_timeout_ms, .. } =
             &self.backend.0.0;
@@ -169,11 +175,12 @@ impl Caller for NodeCaller {
         let base_offset =
             self.session.publish(stream.id, partition, batch, timeout, require_min_regions).await?;
         let BackendParts { catalog, shard_host, .. } = &self.backend.0.0;
-        let log_start_offset = catalog.state().trimmed_before(Lane {
-            stream: stream.id,
-            partition,
-            origin: shard_host.local_origin(),
-        });
+        let catalog = catalog.state();
+        let trimmed_before = |origin| catalog.trimmed_before(Lane { stream: stream.id, partition, origin });
+        let log_start_offset = match &stream.home {
+            Some(home) => home.first_unread_offset(partition, |span| trimmed_before(span.origin)),
+            None => trimmed_before(shard_host.local_origin()),
+        };
         Ok(PublishResult { base_offset, log_start_offset })
     }
 

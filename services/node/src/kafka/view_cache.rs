@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use meridian_kafka::{StreamView, WriterRegion};
 use meridian_metadata::catalog::StreamRow;
 use meridian_region::Route;
+use meridian_types::home::StreamHome;
 use meridian_types::{NodeId, Partition, ShardId, StreamId};
 use parking_lot::Mutex;
 
@@ -30,8 +31,8 @@ struct CacheEntry {
 }
 
 impl CacheEntry {
-    fn is_fresh(&self, row: &Arc<StreamRow>) -> bool {
-        Arc::ptr_eq(&self.stream_row, row) && self.cached_at.elapsed() < CACHE_TTL
+    fn is_fresh(&self, row: &Arc<StreamRow>, home: Option<&Arc<StreamHome>>) -> bool {
+        Arc::ptr_eq(&self.stream_row, row) && self.view.home.as_ref().map(Arc::as_ptr) == home.map(Arc::as_ptr) && self.cached_at.elapsed() < CACHE_TTL
     }
 }
 
@@ -49,14 +50,15 @@ impl ViewCache {
     }
 
     fn get_or_build_view(&self, row: &Arc<StreamRow>, leaders: &mut LeaderLookup) -> Arc<StreamView> {
+        let home = leaders.parts.catalog.state().homes().get(row.id).cloned();
         let cached_view = self
             .0
             .lock()
             .get(&row.id)
-            .filter(|cached_view| cached_view.is_fresh(row))
+            .filter(|cached_view| cached_view.is_fresh(row, home.as_ref()))
             .map(|cached_view| cached_view.view.clone());
         cached_view.unwrap_or_else(|| {
-            let view = Arc::new(leaders.build_view(row));
+            let view = Arc::new(leaders.build_view(row, home));
             self.insert(CacheEntry {
                 stream_row: row.clone(),
                 cached_at: Instant::now(),
@@ -121,9 +123,12 @@ impl<'a> LeaderLookup<'a> {
         })
     }
 
-    fn build_view(&mut self, row: &StreamRow) -> StreamView {
+    fn build_view(&mut self, row: &StreamRow, home: Option<Arc<StreamHome>>) -> StreamView {
         let mut stream_writer_regions = writer_regions(self.parts);
-        if row.shards.is_some() {
+        if let Some(home) = &home {
+            let region = self.parts.local_node.region.clone();
+            stream_writer_regions = vec![WriterRegion { region, origin: home.view_origin(), is_closed: false }];
+        } else if row.shards.is_some() {
             // This region stays first even if it does not store the stream, so that requests for the topic are rejected
             // with the reason. Clients would wait forever for an unknown topic.
             let (state, local_origin) = (self.parts.catalog.state(), self.parts.shard_host.local_origin());
@@ -144,6 +149,8 @@ impl<'a> LeaderLookup<'a> {
             writer_regions: stream_writer_regions,
             partition_leaders,
             topic_rules,
+            is_home_region: home.as_ref().is_some_and(|home| home.origin == self.parts.shard_host.local_origin()),
+            home,
         }
     }
 }

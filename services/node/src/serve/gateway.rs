@@ -135,6 +135,9 @@ impl ClientServers {
         tasks.spawn(admin.clone().watch_deletions());
         tasks.spawn(meridian_admin::operate::set_draining::run_set_draining(admin.clone()));
         tasks.spawn(meridian_admin::operate::set_erasure::run_set_erasure(admin.clone()));
+        tasks.spawn(meridian_admin::homes::mover::run_home_moves(admin.clone()));
+        tasks.spawn(meridian_admin::homes::mover::run_late_events(admin.clone()));
+        tasks.spawn(meridian_admin::homes::automatic_failover::run_automatic_failover(admin.clone()));
         tasks.spawn(admin.clone().poll_gap_holders());
         tasks.spawn(admin.clone().watch_stalls());
         tasks.spawn(meridian_admin::operate::remove_region::run_region_removals(admin.clone()));

@@ -49,6 +49,10 @@ impl Placement for ClusterPlacement {
     fn accepts_internal_writes(&self, shard: ShardId) -> bool {
         accepts_write(&self.0.state(), shard, ShardWrite::Internal)
     }
+
+    fn home(&self, stream: meridian_types::StreamId) -> Option<Arc<meridian_types::home::StreamHome>> {
+        self.0.state().homes().get(stream).cloned()
+    }
 }
 
 /// The node's open storage and its background tasks.

@@ -1,11 +1,9 @@
-//! Cluster metadata: the catalog and placement state machines, the openraft groups that replicate them, and the
-//! placement driver.
+//! Cluster metadata: the catalog and placement state machines, and the openraft groups that replicate them.
 //!
 //! Reads come from the local replica and need no quorum, unless the caller asks for a linearizable barrier. This crate
 //! is never on the data path: publishing, subscribing and mirroring use the last known state.
 
 pub mod catalog;
-pub mod driver;
 mod group;
 mod machine;
 pub mod members;

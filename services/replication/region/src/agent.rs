@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_metadata::driver::{Heartbeat, Input, LeaderReport};
+use meridian_driver::{Heartbeat, Input, LeaderReport};
 use meridian_metadata::placement::Placement;
 use meridian_metadata::{GroupHandle, Role};
 use meridian_mirror::{Dialer, DurableMarks, NodeIdentity, PeerValidator};

@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use meridian_metadata::driver::{
+use meridian_batch::{BatchView, Producer, Sequence};
+use meridian_shard::{Publish, RequestId};
+use meridian_types::{Partition, StreamId, TenantId};
+use meridian_driver::{
     ElectionResult as DriverElection, FenceOutcome, FenceResponse, Heartbeat, LeaderReport,
 };
 use meridian_metadata::placement::ElectedLeader;
@@ -283,12 +286,47 @@ pub(crate) fn to_replica_election(
     Election { epoch, leader: node, boot, replica_set: ReplicaSet { version, members } }
 }
 
-pub(crate) fn partitioning_to_wire(partitioning: KeyPartitioning) -> v1::PartitionChoice {
+/// Encodes a batch that is forwarded to another node, without naming its shard.
+pub fn publish_to_wire(id: u64, publish: Publish) -> v1::ForwardPublish {
+    v1::ForwardPublish {
+        id,
+        tenant: publish.tenant.0,
+        stream_id: publish.stream.0,
+        partition: publish.partition.0,
+        batch: publish.batch,
+        choice: publish.partitioning.map(partitioning_to_wire),
+        set_shard: None,
+    }
+}
+
+/// Extracts what the shard needs from a batch that the forwarding node has already validated.
+pub fn decode_publish(publish: v1::ForwardPublish) -> Option<Publish> {
+    let batch_view = BatchView::new(&publish.batch).ok()?;
+    let event_count = u32::try_from(batch_view.records_count()).ok()?;
+    let producer = Sequence::new(batch_view.base_sequence()).filter(|_| batch_view.producer_id().is_some());
+    let producer = producer.map(|sequence| Producer {
+        id: batch_view.producer_id(),
+        epoch: batch_view.producer_epoch(),
+        sequence,
+    });
+    Some(Publish {
+        request: RequestId(0),
+        tenant: TenantId(publish.tenant),
+        stream: StreamId(publish.stream_id),
+        partition: Partition(publish.partition),
+        event_count,
+        producer,
+        partitioning: publish.choice.map(partitioning_from_wire),
+        batch: publish.batch,
+    })
+}
+
+fn partitioning_to_wire(partitioning: KeyPartitioning) -> v1::PartitionChoice {
     let KeyPartitioning { assumed_partitions, current_partitions, may_continue_sequence } = partitioning;
     v1::PartitionChoice { among: assumed_partitions, of: current_partitions, goes_on: may_continue_sequence }
 }
 
-pub(crate) fn partitioning_from_wire(partitioning: v1::PartitionChoice) -> KeyPartitioning {
+fn partitioning_from_wire(partitioning: v1::PartitionChoice) -> KeyPartitioning {
     let v1::PartitionChoice {
         among: assumed_partitions,
         of: current_partitions,
@@ -298,7 +336,7 @@ pub(crate) fn partitioning_from_wire(partitioning: v1::PartitionChoice) -> KeyPa
 }
 
 /// Encodes the result of a forwarded publish. `None` means that the leader's node is stopping.
-pub(crate) fn forward_result_to_wire(
+pub fn forward_result_to_wire(
     id: u64,
     response: Option<Result<Ack, PublishRejection>>,
 ) -> v1::ForwardAnswer {
@@ -335,7 +373,7 @@ pub(crate) fn forward_result_to_wire(
 
 /// The inverse of [`forward_result_to_wire`]. Returns `None` if the leader's node is stopping or the result is not
 /// recognised.
-pub(crate) fn forward_result_from_wire(response: v1::ForwardAnswer) -> Option<Result<Ack, PublishRejection>> {
+pub fn forward_result_from_wire(response: v1::ForwardAnswer) -> Option<Result<Ack, PublishRejection>> {
     use v1::forward_answer::Answer;
     use v1::forward_reject::Code;
     let epoch = |value: i32| ProducerEpoch(i16::try_from(value).unwrap_or(i16::MAX));

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use meridian_metadata::driver::{Config, Effect, Heartbeat, Input, PlacementDriver};
+use meridian_driver::{Config, Effect, Heartbeat, Input, PlacementDriver};
 use meridian_metadata::placement::{Command, Placement, PlacementChange, reply_from_bytes};
 use meridian_types::{NodeId, ShardId, Timestamp};
 use meridian_wire::v1;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use meridian_metadata::driver::{FenceOutcome, FenceResponse};
+use meridian_driver::{FenceOutcome, FenceResponse};
 use meridian_shard::{Election, FenceResponse as ShardFenceResponse, OpenError, ShardHandle};
 use meridian_types::{LeaderEpoch, ShardId};
 

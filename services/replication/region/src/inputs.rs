@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use meridian_metadata::driver::{FenceResponse, Heartbeat};
+use meridian_driver::{FenceResponse, Heartbeat};
 use meridian_mirror::HistoryLimit;
 use meridian_types::{Boot, NodeId, RegionName, Seq, ShardId};
 

@@ -49,6 +49,7 @@ pub use bootstrap::{
 pub use catalog_members::reconcile_catalog_members;
 pub use catalog_shards::CatalogShards;
 pub use config::RegionConfig;
+pub use convert::{decode_publish, forward_result_from_wire, forward_result_to_wire, publish_to_wire};
 pub use gaps::{Gap, GapCause, GapRegistry, SaveGapsCallback};
 pub use holders::ReadableReplicas;
 pub use incarnation::wait_until_restored;

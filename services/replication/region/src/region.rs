@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Extensions;
 
 use crate::config::RegionConfig;
-use crate::convert::{partitioning_to_wire, replica_message_to_wire};
+use crate::convert::{publish_to_wire, replica_message_to_wire};
 use crate::feeds::{FollowerFeed, FollowerFeeds};
 use crate::forward::PendingForwards;
 use crate::gaps::{self, GapRegistry};
@@ -322,13 +322,8 @@ impl Region {
         let (id, receiver) = self.0.pending_forwards.register(target_node, shard);
         let payload = v1::Word {
             word: Some(v1::word::Word::Publish(v1::ForwardPublish {
-                id,
-                tenant: publish.tenant.0,
-                stream_id: publish.stream.0,
-                partition: publish.partition.0,
-                batch: publish.batch,
-                choice: publish.partitioning.map(partitioning_to_wire),
                 set_shard: shard.no.is_in_set().then_some(shard.no.0.into()),
+                ..publish_to_wire(id, publish)
             })),
         };
         // Time out the send so that the caller can route again, because a stalled leader eventually stops reading and

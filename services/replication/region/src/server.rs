@@ -209,12 +209,12 @@ async fn handle_forwarded_publish(
         Some(no) => host.get(ShardId { origin: host.local_origin(), no: ShardNo(no.try_into().ok()?) }),
         None => host.local_shard(publish.stream, publish.partition),
     };
-    let pending_outcome = match decode_publish(publish) {
-        Ok(publish) => match find_shard(&publish) {
+    let pending_outcome = match convert::decode_publish(publish) {
+        Some(publish) => match find_shard(&publish) {
             Some(shard) if region.has_recovered(shard.id) => shard.begin_publish(publish).await,
             _ => Err(PublishError::Rejected(PublishRejection::NotLeader)),
         },
-        Err(()) => Err(PublishError::Rejected(PublishRejection::NotLeader)),
+        None => Err(PublishError::Rejected(PublishRejection::NotLeader)),
     };
     let region = region.clone();
     tokio::spawn(async move {
@@ -225,28 +225,6 @@ async fn handle_forwarded_publish(
         };
         region.0.send(forwarding_node, Word::Published(forward_result_to_wire(id, outcome)));
     });
-}
-
-/// Extracts what the shard needs from a batch that the forwarding node has already validated.
-fn decode_publish(publish: v1::ForwardPublish) -> Result<Publish, ()> {
-    let batch_view = BatchView::new(&publish.batch).map_err(drop)?;
-    let event_count = u32::try_from(batch_view.records_count()).map_err(drop)?;
-    let producer = Sequence::new(batch_view.base_sequence()).filter(|_| batch_view.producer_id().is_some());
-    let producer = producer.map(|sequence| Producer {
-        id: batch_view.producer_id(),
-        epoch: batch_view.producer_epoch(),
-        sequence,
-    });
-    Ok(Publish {
-        request: RequestId(0),
-        tenant: TenantId(publish.tenant),
-        stream: StreamId(publish.stream_id),
-        partition: Partition(publish.partition),
-        event_count,
-        producer,
-        partitioning: publish.choice.map(convert::partitioning_from_wire),
-        batch: publish.batch,
-    })
 }
 
 fn record_durable_mark(region: &Region, durable: v1::RegionDurable) -> Result<(), DecodeError> {

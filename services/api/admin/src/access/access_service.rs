@@ -9,7 +9,7 @@ use meridian_access::{
     Resource, Role, StoredKey,
 };
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{Access, AccessChange, Change, Outcome, ServiceAccountRow, ShardSetChange};
+use meridian_metadata::catalog::{HomeChange, Access, AccessChange, Change, Outcome, ServiceAccountRow, ShardSetChange};
 use meridian_types::{TenantName, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
@@ -196,6 +196,14 @@ impl AccessApi {
         Ok(v1::SetTenantRegionsResponse {})
     }
 
+    async fn store_kafka_defaults(&self, request: v1::SetKafkaDefaultsRequest) -> Result<v1::SetKafkaDefaultsResponse, ApiError> {
+        let tenant_id = self.0.admit_tenant(&request.tenant)?.tenant.0;
+        self.0.raise_feature_level(FeatureLevel::V0_3).await?;
+        let change = HomeChange::SetKafkaDefaults(v1::CatalogKafkaDefaults { tenant_id, defaults: request.defaults });
+        let changed = self.0.commit_change(Change::home(change)).await? == Outcome::HomesChanged(true);
+        Ok(v1::SetKafkaDefaultsResponse { changed })
+    }
+
     async fn delete_tenant(&self, name: &str) -> Result<v1::DeleteTenantResponse, ApiError> {
         Ok(v1::DeleteTenantResponse {
             deleted: self.commit_access_change(AccessChange::DeleteTenant(parse_arg(name)?)).await?,
@@ -210,6 +218,7 @@ impl AccessApi {
         let rows = rows.map(|row| v1::Tenant {
             name: row.name.to_string(),
             regions: regions_to_wire(&state, row.shards),
+            kafka_defaults: state.homes().kafka_defaults(row.id),
         });
         let (tenants, next_page_token) = paginate(rows, request.page_size, |row| row.name.clone());
         Ok(v1::ListTenantsResponse { tenants, next_page_token })
@@ -416,6 +425,13 @@ impl v1::access_service_server::AccessService for AccessApi {
         request: Request<v1::SetTenantRegionsRequest>,
     ) -> Result<Response<v1::SetTenantRegionsResponse>, Status> {
         self.0.to_grpc_response(self.restrict_tenant(request.get_ref()).await)
+    }
+
+    async fn set_kafka_defaults(
+        &self,
+        request: Request<v1::SetKafkaDefaultsRequest>,
+    ) -> Result<Response<v1::SetKafkaDefaultsResponse>, Status> {
+        self.0.to_grpc_response(self.store_kafka_defaults(request.into_inner()).await)
     }
 
     async fn list_tenants(

@@ -8,6 +8,7 @@ use super::joining::list_regions;
 use super::remove_region::{get_region_removal, remove_region};
 use super::shard_count::set_shard_count;
 use crate::admin::Admin;
+use crate::homes::requests::{fail_over_region, move_home};
 
 /// Implements TopologyService.
 pub struct TopologyApi(pub Admin);
@@ -40,6 +41,17 @@ impl v1::topology_service_server::TopologyService for TopologyApi {
         request: Request<v1::GetRegionRemovalRequest>,
     ) -> Result<Response<v1::RegionRemoval>, Status> {
         self.0.gateway().to_grpc_response(get_region_removal(&self.0, request.into_inner()).await)
+    }
+
+    async fn move_home(&self, request: Request<v1::MoveHomeRequest>) -> Result<Response<v1::MoveHomeResponse>, Status> {
+        self.0.gateway().to_grpc_response(Box::pin(move_home(&self.0, request.into_inner())).await)
+    }
+
+    async fn fail_over_region(
+        &self,
+        request: Request<v1::FailOverRegionRequest>,
+    ) -> Result<Response<v1::FailOverRegionResponse>, Status> {
+        self.0.gateway().to_grpc_response(Box::pin(fail_over_region(&self.0, request.into_inner())).await)
     }
 
     async fn list_regions(

@@ -6,7 +6,7 @@ use std::time::Duration;
 use meridian_access::Resource;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{
-    Change, CreateStream, NodeRow, Outcome, ShardSetChange, StreamRow, StreamSettings, UpdateStream,
+    Change, CreateStream, HomeChange, NodeRow, Outcome, ShardSetChange, StreamRow, StreamSettings, UpdateStream,
 };
 use meridian_types::limits::{EVENT_BYTES, event_bytes};
 use meridian_types::{NodeId, StreamName};
@@ -14,7 +14,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::stream_message::stream_to_wire;
+use super::stream_message::{home_settings, stream_to_wire};
 use crate::admin::Admin;
 use crate::streams::settings::parse_settings;
 use meridian_gateway::catalog_changes::{CATALOG_PROPOSE_TIMEOUT, DEFAULT_PROPAGATION_TIMEOUT};
@@ -89,17 +89,33 @@ impl StreamApi {
             let reference = v1::StreamRef { stream, ..request.stream.unwrap_or_default() };
             source = Some(self.0.gateway().stream(Some(&reference)).await?.1);
         }
+        let home = request.settings.as_ref().and_then(|settings| settings.home.clone());
+        if home.is_some() && source.is_some() {
+            let message = format!("stream {name} cannot have both `home` and `dead_letters_of`; leave one of them unset");
+            return Err(ApiError::new(Reason::InvalidArgument, message));
+        }
         let settings = self.prepare_settings(request.settings).await?;
         if let Some(source) = &source {
             self.check_can_follow(&name, &settings, source)?;
         }
-        let change = match source.filter(|source| source.shards.is_some()) {
-            Some(source) => Change::ShardSets(ShardSetChange::CreateDeadLetterStream {
+        let change = match (source.filter(|source| source.shards.is_some()), home) {
+            (_, Some(mut home)) => {
+                self.0.gateway().raise_feature_level(FeatureLevel::V0_3).await?;
+                if home.region.is_empty() {
+                    home.region = self.0.local_node().region.to_string();
+                }
+                Change::home(HomeChange::CreateStream(v1::CatalogCreateHomeStream {
+                    tenant_id: principal.tenant.0,
+                    name: name.to_string(),
+                    settings: Some(v1::StreamSettings { home: Some(home), ..(&settings).into() }),
+                }))
+            }
+            (Some(source), None) => Change::ShardSets(ShardSetChange::CreateDeadLetterStream {
                 source: source.id,
                 name,
                 settings,
             }),
-            None => Change::CreateStream(CreateStream { tenant: principal.tenant, name, settings }),
+            (None, None) => Change::CreateStream(CreateStream { tenant: principal.tenant, name, settings }),
         };
         let (outcome, unconfirmed_node_ids) =
             self.0.gateway().commit_change_with_limits(change, CATALOG_PROPOSE_TIMEOUT, deadline).await?;
@@ -132,6 +148,14 @@ impl StreamApi {
         request: v1::UpdateStreamRequest,
     ) -> Result<v1::UpdateStreamResponse, ApiError> {
         let (principal, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
+        let current_home = home_settings(&self.0.catalog().state(), &row);
+        if request.settings.as_ref().is_some_and(|settings| settings.home.is_some() && settings.home != current_home) {
+            let remedy = match current_home {
+                Some(_) => "use `meridian stream move`",
+                None => "only a stream that was created with a home has one",
+            };
+            return Err(ApiError::new(Reason::InvalidArgument, format!("an update cannot change the home of stream {}: {remedy}", row.name)));
+        }
         // If the request leaves the regions as they are, it must not undo a concurrent change of them.
         let keeps_regions = request.settings.as_ref().is_some_and(|settings| settings.regions.is_none());
         let read_version = (keeps_regions && row.shards.is_some()).then_some(row.version);

@@ -6,6 +6,7 @@ pub(crate) mod call_context;
 pub mod caller;
 mod delivery_scheduler;
 pub(crate) mod denials;
+pub(crate) mod home_forwarder;
 pub mod observed_clients;
 pub(crate) mod partition_increases;
 pub mod producer_ids;
@@ -36,6 +37,7 @@ use self::call_context::CallContext;
 use self::caller::Caller;
 use self::delivery_scheduler::DeliveryScheduler;
 use self::denials::DenialAggregator;
+use self::home_forwarder::HomeForwarder;
 use self::observed_clients::{Client, ClientRole, Observation, ObservedClients};
 use self::partition_increases::PartitionIncreases;
 use self::producer_ids::ProducerIds;
@@ -96,6 +98,7 @@ struct Inner {
     shared_readers: SharedReaders,
     delivery_scheduler: DeliveryScheduler,
     partition_increases: PartitionIncreases,
+    home_forwarder: HomeForwarder,
     stream_counts: StreamCounts,
     observed_clients: ObservedClients,
     schema_cache: SchemaCache,
@@ -139,6 +142,7 @@ impl Gateway {
             reads,
             config,
             partition_increases: PartitionIncreases::default(),
+            home_forwarder: HomeForwarder::default(),
             stream_counts: StreamCounts::default(),
             observed_clients: ObservedClients::default(),
             schema_cache: SchemaCache::default(),
@@ -159,6 +163,10 @@ impl Gateway {
 
     pub fn reads(&self) -> &Reads {
         &self.shared.reads
+    }
+
+    pub(crate) fn home_forwarder(&self) -> &HomeForwarder {
+        &self.shared.home_forwarder
     }
 
     /// Returns a gateway for the node's own work, which needs no permission and is not audited.

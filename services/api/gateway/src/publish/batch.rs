@@ -11,18 +11,20 @@ use meridian_enforcement::Verdict;
 use meridian_metadata::catalog::StreamRow;
 use meridian_region::Route;
 use meridian_shard::{Ack, KeyPartitioning, Publish, PublishError, PublishRejection, RequestId, ShardHandle};
-use meridian_types::{Partition, ShardId, StreamId, TenantId};
+use meridian_types::{Partition, RegionId, ShardId, StreamId, TenantId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::gateway::Gateway;
+use crate::gateway::home_forwarder::{ForwardedBatch, HomeReport, PendingForward};
 use crate::gateway::observed_clients::ClientRole;
 use crate::gateway::quota_table::limit::LimitKind;
 use crate::gateway::usage_counters::PendingBatchUsage;
 use crate::publish::contract::{check_inline, find_violations, has_enforced_contract, report};
 pub use crate::publish::limits::BatchSource;
 use crate::publish::limits::batch_limits;
+use crate::publish::route::{HomeRoute, explain_missing_leader, home_route, transaction_outside_home_error};
 use crate::publish::sent_batch::SentBatch;
 use crate::quotas::accounting::meter_publish;
 use meridian_transport::byte_budget::BytePermit;
@@ -73,6 +75,8 @@ pub struct QueuedBatch {
     deadline: Instant,
     sent_batch: SentBatch,
     usage: Option<PendingBatchUsage>,
+    /// Set if the batch was forwarded to its stream's home region.
+    home_report: Option<HomeReport>,
 }
 
 impl QueuedBatch {
@@ -103,9 +107,16 @@ pub struct CheckedBatch {
     pub min_regions: u32,
     /// Whether a client published the batch, rather than the node itself.
     pub from_client: bool,
+    /// Whether the batch goes to whichever region is its stream's home when it is queued.
+    pub follows_home: bool,
 }
 
 impl CheckedBatch {
+    /// Returns the region that must store the batch now.
+    pub(crate) fn route(&self, gateway: &Gateway) -> HomeRoute {
+        if self.follows_home { home_route(gateway, self.publish_request.stream) } else { HomeRoute::Local }
+    }
+
     pub fn size_bytes(&self) -> u32 {
         u32::try_from(self.publish_request.batch.len()).unwrap_or(u32::MAX)
     }
@@ -294,7 +305,9 @@ impl Gateway {
                 (marker.fences_previous_epoch.then_some(marker_producer), batch.len() - HEADER_BYTES);
             (batch, BatchInfo { events: 1, producer, max_timestamp, codec: Codec::None, uncompressed_bytes })
         });
-        self.build_checked_batch(stream, partition, validated_batch, ack_policy, BatchMemory::default(), None)
+        let batch = self.build_checked_batch(stream, partition, validated_batch, ack_policy, BatchMemory::default(), None)?;
+        // A marker belongs in the lane that has the transaction's events, even if the home has moved since.
+        Ok(CheckedBatch { follows_home: false, ..batch })
     }
 
     /// Validates a batch that the node itself publishes. Works even before the node is ready to serve clients.
@@ -357,6 +370,7 @@ impl Gateway {
             memory,
             min_regions,
             from_client: false,
+            follows_home: self.catalog().state().homes().get(stream.id).is_some(),
         })
     }
 
@@ -376,8 +390,8 @@ impl Gateway {
                 {
                     batch = *returned_batch
                 }
-                Err(EnqueueError::NoLeader(_)) => {
-                    return Err(publish_error(PublishError::Rejected(PublishRejection::NotLeader)));
+                Err(EnqueueError::NoLeader(batch)) => {
+                    return Err(self.rejection_error(PublishRejection::NotLeader, batch.publish_request.stream));
                 }
             }
             tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
@@ -390,6 +404,11 @@ impl Gateway {
     /// [`EnqueueError::NoLeader`] if no leader is available, because this call does not wait for an election. Otherwise
     /// the reason that the batch was rejected, such as a full disk or a full queue.
     pub(crate) async fn try_enqueue(&self, batch: CheckedBatch) -> Result<QueuedBatch, EnqueueError> {
+        match batch.route(self) {
+            HomeRoute::Local => {}
+            HomeRoute::Paused => return Err(EnqueueError::NoLeader(Box::new(batch))),
+            HomeRoute::Remote(home) => return self.forward_to_home(home, batch).map_err(EnqueueError::Rejected),
+        }
         self.check_disk_space(batch.shard).map_err(EnqueueError::Rejected)?;
         let enqueue_attempt = tokio::time::timeout_at(batch.deadline, self.send_to_leader(&batch));
         let enqueue_attempt =
@@ -401,13 +420,26 @@ impl Gateway {
                     meter_publish(self, &batch.publish_request, batch.from_client),
                 );
                 let CheckedBatch { deadline, memory, .. } = batch;
-                Ok(QueuedBatch { ack_rx: Some(reply), memory, deadline, sent_batch, usage })
+                Ok(QueuedBatch { ack_rx: Some(reply), memory, deadline, sent_batch, usage, home_report: None })
             }
             Err(PublishError::Rejected(PublishRejection::NotLeader)) => {
                 Err(EnqueueError::NoLeader(Box::new(batch)))
             }
             Err(error) => Err(EnqueueError::Rejected(publish_error(error))),
         }
+    }
+
+    /// Sends a batch to the region that is its stream's home. That region meters it.
+    fn forward_to_home(&self, home: RegionId, batch: CheckedBatch) -> Result<QueuedBatch, ApiError> {
+        let sent_batch = batch.to_sent_batch(self);
+        let CheckedBatch { publish_request: publish, deadline, memory, min_regions, from_client, .. } = batch;
+        if BatchView::new(&publish.batch).is_ok_and(|batch| batch.is_transactional()) {
+            return Err(transaction_outside_home_error(self, publish.stream, home));
+        }
+        let ((reply, ack_rx), report) = (oneshot::channel(), HomeReport::default());
+        let pending = PendingForward { deadline, reply, report: report.clone() };
+        self.home_forwarder().send(self.reads(), home, ForwardedBatch { publish, min_regions, from_client, pending });
+        Ok(QueuedBatch { ack_rx: Some(ack_rx), memory, deadline, sent_batch, usage: None, home_report: Some(report) })
     }
 
     /// Checks that there is disk space for a shard's batches.
@@ -469,7 +501,12 @@ impl Gateway {
         let (frame, min_regions) =
             (result.as_ref().ok().map(|ack| self.frame_position(ack)), queued.sent_batch.min_regions);
         let mut published = self.complete_publish(result, &queued.sent_batch)?;
-        if let (Some(frame), Some(first_position)) = (frame.filter(|_| min_regions > 1), &mut published.first)
+        if let (Some(Ok(regions)), Some(first_position)) =
+            (queued.home_report.as_ref().and_then(|report| report.get()), &mut published.first)
+        {
+            first_position.regions.clone_from(regions);
+            first_position.missing_regions = min_regions.saturating_sub(regions.len() as u32);
+        } else if let (Some(frame), Some(first_position)) = (frame.filter(|_| min_regions > 1), &mut published.first)
         {
             self.wait_for_regions(frame, min_regions, queued.deadline).await;
             self.set_durable_regions(first_position, frame, min_regions);
@@ -493,7 +530,14 @@ impl Gateway {
         if let (Ok(reply), Some(usage)) = (&reply, queued.usage.take()) {
             usage.record_outcome(reply);
         }
-        reply.map_err(|_| make_stopped_error())
+        reply.map_err(|_| match queued.home_report.as_ref().map(|report| report.get()) {
+            Some(Some(Err(error))) => error.clone(),
+            Some(_) => {
+                let message = "the connection to the stream's home region was lost; the batch may have been stored";
+                ApiError { message: message.to_owned(), ..make_stopped_error() }
+            }
+            None => make_stopped_error(),
+        })
     }
 
     /// Builds the response from a shard's reply, and updates the publish metrics.
@@ -534,6 +578,9 @@ impl Gateway {
     fn rejection_error(&self, rejection: PublishRejection, stream: StreamId) -> ApiError {
         let is_producer_expired = matches!(rejection, PublishRejection::ProducerExpired);
         let mut error = publish_error(rejection.into());
+        if error.reason == Reason::NotLeader {
+            return explain_missing_leader(self, stream, error);
+        }
         let state = self.catalog().state();
         let row = state.stream(stream).filter(|_| is_producer_expired);
         if let Some((row, old_id)) = row.and_then(|row| Some((row, state.deleted_predecessors(row).next()?)))

@@ -30,6 +30,7 @@ use crate::publish::batch::{
     publish_error, queue_full_error,
 };
 use crate::publish::pending_responses::{BatchReply, Deadlines, PendingResponse};
+use crate::publish::route::HomeRoute;
 use crate::quotas::accounting::meter_publish;
 use crate::quotas::throttle::MAX_THROTTLE_WAIT;
 use meridian_transport::byte_budget::BytePermit;
@@ -220,6 +221,9 @@ impl Burst {
         gateway: &Gateway,
         batch: &CheckedBatch,
     ) -> Result<Option<&ShardHandle>, ApiError> {
+        if batch.route(gateway) != HomeRoute::Local {
+            return Ok(None);
+        }
         // The batch may have waited for its quota or for the catalog.
         if !self.is_active_at(batch.started_at) {
             self.local_leaders.clear();

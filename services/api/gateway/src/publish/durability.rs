@@ -110,7 +110,16 @@ impl Gateway {
             regions.retain(|region| !skipping_regions.contains(region));
         }
         regions.insert(0, self.local_node().region.to_string());
+        if !self.is_written_here(frame) {
+            let state = self.catalog().state();
+            regions.extend(state.region(frame.shard.origin.region).map(|origin| origin.name.to_string()));
+        }
         regions
+    }
+
+    /// Whether this region wrote a frame. A retry in a stream's new home can find its batch in a mirror instead.
+    fn is_written_here(&self, frame: FramePosition) -> bool {
+        frame.shard.origin.region == self.host().local_origin().region
     }
 
     /// Waits until `min_regions` regions, including this one, store a frame, or until the deadline passes.
@@ -129,6 +138,10 @@ impl Gateway {
         min_regions: u32,
         waiter: Box<dyn DurabilityWaiter>,
     ) {
+        if !self.is_written_here(frame) {
+            // Only the origin learns which other regions have the frame.
+            return waiter.notify();
+        }
         let (other_regions, ignored) = (min_regions as usize - 1, self.regions_skipping_frame(frame));
         self.durable_marks().notify_when_durable(frame.shard, frame.seq, other_regions, ignored, waiter);
     }

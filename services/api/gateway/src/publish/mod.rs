@@ -11,3 +11,5 @@ pub(crate) mod idempotent;
 pub mod limits;
 pub(crate) mod pending_responses;
 pub(crate) mod sent_batch;
+pub mod forwarded;
+mod route;

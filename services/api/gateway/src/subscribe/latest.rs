@@ -51,5 +51,8 @@ pub(crate) async fn latest_cursor_and_transactions(
                 .map(|blocked_offset| (extent.lane, blocked_offset)),
         );
     }
+    if let Some(home) = gateway.catalog().state().homes().get(stream_row.id) {
+        cursor = home.longest_prefix(&cursor);
+    }
     Ok((cursor, open_transactions))
 }

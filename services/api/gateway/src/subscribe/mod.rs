@@ -17,3 +17,4 @@ pub(crate) mod response_packer;
 pub mod subscription;
 pub(crate) mod time_filter;
 pub mod uneven_drops;
+mod home_order;

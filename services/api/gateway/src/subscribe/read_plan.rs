@@ -79,6 +79,8 @@ pub(crate) struct ReadPlan {
     lagging_lanes: BTreeSet<Lane>,
     /// Lanes whose last read stopped at a batch of an open transaction, with the offset and HLC of that batch.
     blocked_lanes: BTreeMap<Lane, (Offset, Hlc)>,
+    /// Lanes of a home stream that wait for their turn in its order.
+    paused_lanes: BTreeSet<Lane>,
     /// The partitions to read. Empty means all.
     partition_filter: BTreeSet<Partition>,
 }
@@ -96,6 +98,7 @@ impl ReadPlan {
             queued_lanes: BTreeSet::new(),
             lagging_lanes: BTreeSet::new(),
             blocked_lanes: BTreeMap::new(),
+            paused_lanes: BTreeSet::new(),
             partition_filter: BTreeSet::new(),
         }
     }
@@ -364,6 +367,30 @@ impl ReadPlan {
     /// Records that the lane's next batch cannot be read now, so the reader has not caught up.
     pub fn mark_lane_lagging(&mut self, lane: Lane) {
         self.lagging_lanes.insert(lane);
+    }
+
+    /// Records that a lane has nothing to deliver until [`ReadPlan::resume_paused_lanes`], although it may have events.
+    pub fn pause_lane(&mut self, lane: Lane) {
+        self.lagging_lanes.remove(&lane);
+        self.blocked_lanes.remove(&lane);
+        self.paused_lanes.insert(lane);
+    }
+
+    pub fn is_paused(&self, lane: Lane) -> bool {
+        self.paused_lanes.contains(&lane)
+    }
+
+    /// Queues the paused lanes for another read.
+    pub fn resume_paused_lanes(&mut self) {
+        for lane in std::mem::take(&mut self.paused_lanes) {
+            self.requeue(lane);
+        }
+    }
+
+    /// Iterates over the numbers of the partitions that are read from `origin`.
+    pub fn partitions(&self, origin: Origin) -> impl Iterator<Item = u32> {
+        let count = self.counts_by_origin.get(&origin).map_or(0, |(_, count)| *count);
+        (0..count).filter(|no| self.partition_filter.is_empty() || self.partition_filter.contains(&Partition(*no)))
     }
 
     /// Queues a lane for another read, if its shard is served.

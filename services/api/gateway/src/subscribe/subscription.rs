@@ -3,6 +3,7 @@
 //! those nodes.
 
 mod deliver;
+mod home;
 mod key_scan;
 mod merge;
 mod quota;
@@ -180,6 +181,12 @@ async fn spawn_subscription(
         partition_count_at_assignment: start.assigned_stream_partitions,
         stream_row: stream.clone(),
         format,
+        home_state: gateway.catalog().state().homes().get(stream.id).map(|home| home::HomeState {
+            home: home.clone(),
+            is_ordered: order == DeliveryOrder::ByKey,
+            has_grown: !stream.past_partition_counts.is_empty(),
+            finished_segments: 0,
+        }),
         merge_state: (order != DeliveryOrder::ByLane && newest_by_key.is_none())
             .then(|| MergeState::new(order)),
         key_index: newest_by_key.map(KeyIndex::new),
@@ -206,6 +213,7 @@ async fn spawn_subscription(
     };
     subscription.plan.set_partitions(start.only_partitions.iter().copied().map(Partition));
     subscription.seek_start(&stream, start.from).await?;
+    subscription.check_not_past_cut()?;
     subscription.update_lanes(&stream);
     charge_for_read(&subscription.gateway, (stream.tenant, stream.id), 0, 1);
     subscription.gateway.observe_client(stream.id, ClientRole::Consumer);
@@ -232,6 +240,8 @@ struct Subscription {
     stream_row: Arc<StreamRow>,
     plan: ReadPlan,
     format: DeliveryFormat,
+    /// Set for a home stream.
+    home_state: Option<home::HomeState>,
     /// Keeps the events of each key in order across lanes. `None` if the reader or `key_index` handles that ordering.
     merge_state: Option<MergeState>,
     /// Set if the reader wants only the latest event of each key.
@@ -471,7 +481,7 @@ impl Subscription {
         {
             cursor.set(lane.origin, lane.partition, missing_history.reader_start_offset(lane, start_offset));
         }
-        self.plan.start_at(cursor);
+        self.plan.start_at(self.align_with_home(cursor));
     }
 
     /// Sets the cursor to `time`, or to the end if `time` is `None`.
@@ -494,7 +504,7 @@ impl Subscription {
             };
             cursor.set(lane.origin, lane.partition, start_offset);
         }
-        self.plan.start_at(cursor);
+        self.plan.start_at(self.align_with_home(cursor));
         self.plan.allow_any_start_offset();
         Ok(())
     }
@@ -553,6 +563,8 @@ impl Subscription {
         let mut source_retry_ticker = tokio::time::interval(SOURCE_RETRY_INTERVAL);
         source_retry_ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut placement_rx = self.gateway.region().watch_placement();
+        let mut catalog_rx = self.gateway.catalog().watch_applied();
+        catalog_rx.mark_changed();
         // A client that has closed its side still reads until its credit is used up.
         let mut requests_closed = false;
         let mut linger_until: Option<Instant> = None;
@@ -603,6 +615,11 @@ impl Subscription {
                         if let Err(reason) = self.send(out, cursor_mark).await {
                             return reason;
                         }
+                    }
+                }
+                Ok(()) = catalog_rx.changed(), if self.home_state.is_some() => {
+                    if let Err(error) = self.refresh_home() {
+                        return error.into();
                     }
                 }
                 Ok(()) = placement_rx.changed() => self.update_sources(),

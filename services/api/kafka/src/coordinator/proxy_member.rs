@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kafka_protocol::ResponseError;
 use meridian_types::{StreamId, StreamName};
-use meridian_wire::{ApiError, v1};
+use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::{Notify, watch};
 use uuid::Uuid;
 
@@ -58,6 +58,22 @@ impl MemberSession {
             held_partitions: Vec::new(),
             has_native_members: false,
         }
+    }
+}
+
+/// Returns the scope to request for a native group that the request may create. An existing group keeps its scope.
+///
+/// # Errors
+/// The backend call fails.
+pub(crate) async fn default_scope<C: Caller>(caller: &C, stream: &StreamName, group: &str) -> Result<v1::GroupScope, ApiError> {
+    if !caller.defaults().global_groups {
+        return Ok(v1::GroupScope::Unspecified);
+    }
+    let stream = Some(v1::StreamRef { tenant: String::new(), stream: stream.to_string() });
+    match caller.call_rpc(v1::GetGroupRequest { stream, group: group.to_owned() }).await {
+        Ok(_) => Ok(v1::GroupScope::Unspecified),
+        Err(error) if error.reason == Reason::GroupNotFound => Ok(v1::GroupScope::Global),
+        Err(error) => Err(error),
     }
 }
 
@@ -116,8 +132,13 @@ impl ProxyMember {
         host: String,
         session: &mut MemberSession,
     ) -> Result<(), ApiError> {
+        let scope = match session.generation {
+            0 => default_scope(caller, &self.stream_name, &self.group).await?,
+            _ => v1::GroupScope::Unspecified,
+        };
         let request = v1::HeartbeatRequest {
             host,
+            scope: scope.into(),
             session_timeout_ms: SESSION_TIMEOUT.as_millis() as u64,
             wait_ms: LONG_POLL_TIMEOUT.as_millis() as u64,
             ..self.heartbeat_request(session)

@@ -356,7 +356,7 @@ impl FetchCollector {
         let indexed_partitions = self.partitions.iter_mut().enumerate();
         let offsets_past_end = indexed_partitions.filter_map(|(partition_index, partition_read)| {
             let partition_read = partition_read.as_mut().ok()?;
-            let is_past_high_watermark = partition_read.topic.is_written_here()
+            let is_past_high_watermark = partition_read.topic.is_appended_here()
                 && partition_read.next_offset > partition_read.high_watermark
                 && !partition_read.is_offset_checked;
             is_past_high_watermark.then(|| {

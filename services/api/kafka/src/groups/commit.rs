@@ -14,7 +14,7 @@ use kafka_protocol::messages::offset_commit_response::{
 use kafka_protocol::messages::{OffsetCommitRequest, OffsetCommitResponse, TopicName};
 use meridian_coordination::kafka::assignors::TopicPartition;
 use meridian_coordination::kafka::classic::MemberIds;
-use meridian_types::{Cursor, Lane, Offset, StreamId, StreamName};
+use meridian_types::{Cursor, Lane, Offset, Partition, StreamId, StreamName};
 use meridian_wire::{ApiError, Reason, v1};
 
 use super::copy_to_arc_str;
@@ -22,7 +22,7 @@ use super::native_groups::{run_concurrently, stream_ref};
 use super::notes::{self, CommittedOffset};
 use crate::coordinator::GroupName;
 use crate::coordinator::group::Group;
-use crate::coordinator::proxy_member::{ProxyMember, ProxyStatus};
+use crate::coordinator::proxy_member::{ProxyMember, ProxyStatus, default_scope};
 use crate::session::Session;
 use crate::topic::find;
 use crate::topic::names::Topic;
@@ -50,7 +50,7 @@ pub(crate) async fn offset_commit<C: Caller>(
     let resolved_commit = ResolvedCommit::resolve(session.caller(), &request).await;
     let result = commit_all(session, &resolved_commit).await;
     let error_for_lane = |lane: &Lane| {
-        result.as_ref().map_or_else(|error| Some(*error), |lane_errors| lane_errors.get(lane).copied())
+        result.as_ref().map_or_else(|error| Some(*error), |errors| errors.get(&(lane.stream, lane.partition)).copied())
     };
     let topics = resolved_commit.error_codes(error_for_lane).map(|(name, partitions)| {
         let partition = |(index, code)| {
@@ -114,7 +114,10 @@ impl<'a> ResolvedCommit<'a> {
             });
             for (partition, lane) in topic.partitions.iter().zip(lanes_by_topic) {
                 let Ok(lane) = lane else { continue };
-                offsets.lanes.insert(*lane, notes::encode_offset_and_note(committed_offset(partition)));
+                let (offset, note) = notes::encode_offset_and_note(committed_offset(partition));
+                let offset = stream.limit_to_epoch(*lane, offset, partition.committed_leader_epoch);
+                let positions = stream.stored_positions(*lane, offset).into_iter();
+                offsets.lanes.extend(positions.map(|(lane, position)| (lane, (position, note.clone()))));
                 partitions.push(TopicPartition {
                     topic: resolved_topic.id(),
                     partition: partition.partition_index,
@@ -184,11 +187,11 @@ fn resolve_lanes(
     topic.partitions.iter().map(lane).collect()
 }
 
-/// Commits the offsets of all streams. Returns the errors of the lanes that failed.
+/// Commits the offsets of all streams. Returns the errors of the partitions that failed.
 async fn commit_all<C: Caller>(
     session: &Session<C>,
     resolved_commit: &ResolvedCommit<'_>,
-) -> Result<BTreeMap<Lane, ResponseError>, ResponseError> {
+) -> Result<BTreeMap<(StreamId, Partition), ResponseError>, ResponseError> {
     let (name, group, streams) = resolved_commit.validate(session, true).await?;
     let result = streams
         .iter()
@@ -198,16 +201,16 @@ async fn commit_all<C: Caller>(
         .collect();
     let mut errors = BTreeMap::new();
     for (stream_offsets, result) in streams.iter().zip(run_concurrently(result).await) {
-        let lanes = stream_offsets.lanes.keys().copied();
+        let partitions = stream_offsets.lanes.keys().map(|lane| (lane.stream, lane.partition));
         match result {
             // Reject the commits of partitions that this coordinator no longer owns. Those partitions now belong to
             // native Meridian members, or to the group's next coordinator.
             Ok(lost_partitions) => errors.extend(
-                lanes
-                    .filter(|lane| lost_partitions.contains(&lane.partition.0))
-                    .map(|lane| (lane, ResponseError::UnknownMemberId)),
+                partitions
+                    .filter(|(_, partition)| lost_partitions.contains(&partition.0))
+                    .map(|key| (key, ResponseError::UnknownMemberId)),
             ),
-            Err(error) => errors.extend(lanes.map(|lane| (lane, error_codes::to_kafka_group_error(&error)))),
+            Err(error) => errors.extend(partitions.map(|key| (key, error_codes::to_kafka_group_error(&error)))),
         }
     }
     Ok(errors)
@@ -265,6 +268,7 @@ pub(super) async fn commit_stream_offsets<C: Caller>(
             let create_request = v1::CreateGroupRequest {
                 stream: Some(stream_ref(stream_offsets.stream_name.as_str())),
                 group: name.name.to_string(),
+                scope: default_scope(caller, &stream_offsets.stream_name, name.name.as_str()).await?.into(),
                 ..v1::CreateGroupRequest::default()
             };
             caller.call_rpc(create_request).await?;

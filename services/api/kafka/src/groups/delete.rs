@@ -132,7 +132,8 @@ async fn delete_offsets<C: Caller>(
         }
         group.wait_for_released_proxies().await;
     }
-    let lanes = partitions.iter().filter_map(|partition| topic.lane(*partition)).collect();
+    let lanes = partitions.iter().filter_map(|partition| topic.lane(*partition));
+    let lanes = lanes.flat_map(|lane| topic.stream().stored_lanes(lane)).collect();
     delete_lane_offsets(caller, name, topic.stream(), &lanes)
         .await
         .map_err(|error| error_codes::to_kafka_group_error(&error))

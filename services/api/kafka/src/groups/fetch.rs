@@ -68,7 +68,8 @@ impl PartitionOffset {
             notes::decode_committed_offset(committed_lane.next, &committed_lane.note);
         // Omit the leader epoch for another region's topic. After a failover the group may be ahead of this region's
         // mirror, and a client that validates its offset by epoch would assume truncation instead of waiting.
-        let leader_epoch = if topic.is_local() { leader_epoch } else { NO_LEADER_EPOCH };
+        // The same holds for a home stream, whose offset has already been limited to any forced cut.
+        let leader_epoch = if topic.is_local() && topic.stream().home.is_none() { leader_epoch } else { NO_LEADER_EPOCH };
         Self { partition, offset, leader_epoch, metadata: str_bytes(metadata), error_code: 0 }
     }
 }
@@ -213,7 +214,7 @@ async fn fetch_offsets<C: Caller>(
         let topic_and_offsets = topic.as_ref().map(|topic| (topic, &offsets_by_stream[&topic.stream().id]));
         let offset_of_partition = |partition| match topic_and_offsets {
             Ok((topic, Ok(_)))
-                if topic.lane(partition).is_some_and(|lane| unstable_lanes.contains(&lane)) =>
+                if topic.lane(partition).is_some_and(|lane| is_unstable(topic, lane, &unstable_lanes)) =>
             {
                 PartitionOffset::unstable_commit_error(partition)
             }
@@ -241,6 +242,11 @@ async fn fetch_offsets<C: Caller>(
     Ok(offsets.collect())
 }
 
+/// Whether an open transaction is about to change a group's offset in a topic's lane.
+fn is_unstable(topic: &Topic, lane: Lane, unstable_lanes: &[Lane]) -> bool {
+    !unstable_lanes.is_empty() && topic.stream().stored_lanes(lane).any(|stored| unstable_lanes.contains(&stored))
+}
+
 /// Returns a group's resume offset in each lane of a stream. For omitted lanes, the client applies its
 /// `auto.offset.reset`.
 ///
@@ -253,14 +259,14 @@ async fn resume_offsets<C: Caller>(
 ) -> Result<BTreeMap<Lane, v1::CommittedLane>, ApiError> {
     let group = get_consumer_group(caller, stream.name.as_str(), &name.name).await?;
     let Some(global_group) = group.as_ref().filter(|group| group.scope() == v1::GroupScope::Global) else {
-        return Ok(resume_positions(group));
+        return Ok(stream.topic_positions(resume_positions(group)));
     };
     if global_group.cursor.is_empty() {
         let message = "cannot fetch the group's offsets: the region where the group is active is unreachable, and \
              the group has not failed over to this region yet";
         return Err(ApiError::new(Reason::NotReady, message));
     }
-    let mut lanes = resume_positions(group);
+    let mut lanes = stream.topic_positions(resume_positions(group));
     for writer in &stream.writer_regions {
         for partition in (0..stream.partition_count).map(Partition) {
             lanes.entry(Lane { stream: stream.id, partition, origin: writer.origin }).or_default();
@@ -290,10 +296,12 @@ async fn fetch_all_offsets<C: Caller>(
         streams.iter().map(|group| get_consumer_group(caller, stream_name(group), &name.name)).collect();
     let mut offsets_by_topic: BTreeMap<String, Vec<PartitionOffset>> = BTreeMap::new();
     for group in run_concurrently(group_lookups).await {
-        for (lane, entry) in committed_positions(group?) {
+        let positions = committed_positions(group?);
+        let Some(stream) = positions.keys().next().and_then(|lane| caller.cached_stream_by_id(lane.stream)) else { continue };
+        for (lane, entry) in stream.topic_positions(positions) {
             let Some(topic) = find::topic_for_lane(caller, lane.stream, lane.origin) else { continue };
             let partition = lane.partition.0.cast_signed();
-            let position = if unstable_lanes.contains(&lane) {
+            let position = if is_unstable(&topic, lane, unstable_lanes) {
                 PartitionOffset::unstable_commit_error(partition)
             } else {
                 PartitionOffset::from_committed(&topic, partition, &entry)

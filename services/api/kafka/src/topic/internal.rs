@@ -39,6 +39,8 @@ pub(super) fn stream() -> Arc<StreamView> {
             writer_regions,
             partition_leaders: vec![None],
             topic_rules: TopicRules::default(),
+            home: None,
+            is_home_region: false,
         })
     });
     Arc::clone(&STREAM)

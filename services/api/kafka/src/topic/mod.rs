@@ -5,3 +5,4 @@ pub(crate) mod find;
 pub(crate) mod internal;
 pub(crate) mod names;
 pub(crate) mod pattern;
+mod positions;

@@ -49,7 +49,8 @@ impl Topic {
 
     /// The topic for one origin's lanes of a stream. `None` if the stream has no such origin.
     pub(crate) fn for_origin(stream: Arc<StreamView>, origin: Origin) -> Option<Self> {
-        Self::for_matching_writer_region(stream, |writer| writer.origin == origin)
+        let has_one_topic = stream.home.is_some();
+        Self::for_matching_writer_region(stream, |writer| has_one_topic || writer.origin == origin)
     }
 
     /// Returns the synthetic `__consumer_offsets` topic.
@@ -84,7 +85,8 @@ impl Topic {
             self.is_written_here().then_some(Alias::Region),
             has_incarnation_name.then_some(Alias::Incarnation),
         ];
-        aliases.into_iter().flatten().map(move |alias| Self { alias: Some(alias), ..self.clone() })
+        let has_aliases = self.stream.home.is_none();
+        aliases.into_iter().flatten().filter(move |_| has_aliases).map(move |alias| Self { alias: Some(alias), ..self.clone() })
     }
 
     pub(crate) fn stream(&self) -> &Arc<StreamView> {
@@ -112,6 +114,11 @@ impl Topic {
         self.writer_region_index == 0 && !self.is_internal()
     }
 
+    /// Whether no other region can know of a later end of the topic than this one.
+    pub(crate) fn is_appended_here(&self) -> bool {
+        self.is_written_here() && (self.stream.home.is_none() || self.stream.is_home_region)
+    }
+
     pub(crate) fn name(&self) -> String {
         let (stream, WriterRegion { region, origin, .. }) = (&self.stream.name, self.writer_region());
         match self.alias {
@@ -132,11 +139,14 @@ impl Topic {
             None | Some(Alias::Incarnation) => INCARNATION_TOPIC_ID_PREFIX,
             Some(Alias::Region) => REGION_ALIAS_ID_PREFIX,
         };
-        Uuid::from_u128((id_prefix << 96) | stream | u128::from(self.writer_region().origin.to_u32()))
+        // A home stream's topic has the same id in every region and term.
+        let origin = if self.stream.home.is_some() { 0 } else { self.writer_region().origin.to_u32() };
+        Uuid::from_u128((id_prefix << 96) | stream | u128::from(origin))
     }
 
     /// Returns the leader epoch that Kafka clients see for every partition of the topic: the incarnation of the region
     /// that writes the topic. Shard elections within an incarnation lose no data, so they do not change this epoch.
+    /// For a home stream, it is the home's term.
     pub(crate) fn leader_epoch(&self) -> i32 {
         i32::from(self.writer_region().origin.incarnation.0)
     }

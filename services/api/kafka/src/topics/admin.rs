@@ -106,7 +106,9 @@ async fn create_topic<C: Caller>(
     let settings = stream_settings(requested_topic, &cluster)?;
     let mut id = Uuid::nil();
     if let Some(timeout_ms) = timeout_ms {
-        let (stream, settings) = (Some(stream_ref(name)), Some(settings.clone()));
+        let v1::KafkaDefaults { home_topics, automatic_failover, .. } = caller.defaults();
+        let home = home_topics.then(|| v1::HomeSettings { region: String::new(), automatic_failover });
+        let (stream, settings) = (Some(stream_ref(name)), Some(v1::StreamSettings { home, ..settings.clone() }));
         let request = v1::CreateStreamRequest { stream, settings, timeout_ms };
         let response = caller.call_rpc(request).await.map_err(TopicError::from_settings_error)?;
         if !response.created {
@@ -416,7 +418,9 @@ async fn trim_topic<C: Caller>(
             .ok_or(ResponseError::OffsetOutOfRange)?
             .max(start_offset);
         if low_watermark > start_offset {
-            trim_cursor.set(lane.origin, lane.partition, low_watermark);
+            for (lane, position) in topic.stream().stored_positions(lane, low_watermark) {
+                trim_cursor.set(lane.origin, lane.partition, position);
+            }
         }
         Ok(low_watermark)
     });

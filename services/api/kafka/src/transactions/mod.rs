@@ -165,10 +165,21 @@ async fn resolve_requested_lanes<C: Caller>(
         Ok(topic) if !topic.is_local() || !caller.can_publish(topic.stream().id) => {
             Err(ResponseError::TopicAuthorizationFailed)
         }
+        Ok(topic) if topic.stream().home.as_ref().is_some_and(|home| home.pending_move.is_some()) => {
+            Err(ResponseError::CoordinatorLoadInProgress)
+        }
+        // This response cannot carry a message.
+        Ok(topic) if !topic.is_appended_here() => {
+            tracing::warn!(stream = %topic.stream().name, "rejected a Kafka transaction: it can write to a home stream only in the \
+             stream's home region; connect the producer to that region, or use `meridian stream move`");
+            Err(ResponseError::PolicyViolation)
+        }
         Ok(topic) => Ok(topic),
     };
     let lane = |partition: &i32| {
-        topic.as_ref().map_err(|error| *error)?.lane(*partition).ok_or(ResponseError::UnknownTopicOrPartition)
+        let topic = topic.as_ref().map_err(|error| *error)?;
+        let lane = topic.lane(*partition).ok_or(ResponseError::UnknownTopicOrPartition)?;
+        Ok(Lane { origin: topic.stream().home.as_ref().map_or(lane.origin, |home| home.origin), ..lane })
     };
     requested.partitions.iter().map(lane).collect()
 }

@@ -178,6 +178,14 @@ impl Replica {
         matches!(&self.role, Role::Leader(leader) if !leader.producers.contains(stream, partition, id))
     }
 
+    /// Returns the producers' state, if this replica leads the shard.
+    pub(crate) fn producers_mut(&mut self) -> Option<&mut crate::producers::ProducerCache> {
+        match &mut self.role {
+            Role::Leader(leader) => Some(&mut leader.producers),
+            _ => None,
+        }
+    }
+
     /// Gives the leader a producer's `state`, which the caller read from the index as of the last applied frame.
     /// `past_state` is the producer's state in the same shard of an earlier incarnation, if any.
     pub fn load_producer(

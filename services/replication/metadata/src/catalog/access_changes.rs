@@ -147,6 +147,7 @@ impl Catalog {
             );
         }
         self.tenants.remove_mut(&id);
+        self.homes.kafka_defaults.remove_mut(&id);
         self.tenant_ids_by_name.remove_mut(name);
         self.access.remove_tenant(name);
         self.share_groups.remove_tenant(id);

@@ -8,15 +8,18 @@ use meridian_types::limits::{PARTITIONS, SHARDS};
 use meridian_types::{
     ClusterUuid, Incarnation, RegionId, StreamId, StreamName, TenantId, TenantName, Timestamp, counted,
 };
+use meridian_wire::v1;
 
 use super::MAX_FEATURE_LEVEL;
 use super::access_changes::system_tenant_error;
 use super::audit::apply_audit_change;
 use super::billing_changes::{change_billing, required_billing_level};
-use super::command::{Change, Command, CreateStream, Genesis, UpdateStream};
+use super::command::{Change, Command, CreateStream, Genesis, HomeChange, UpdateStream};
+use super::convert::settings_from_wire;
 use super::deletions::{record_deletion, settle_deletion};
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
 use super::fields::{check_labels, invalid_name_error};
+use super::home_changes::{add_home, change_homes};
 use super::metering::{LifecycleChange, TopologySnapshot, record_stream_creation};
 use super::nodes::check_node;
 use super::quotas::{check_stream_quota, update_partition_count};
@@ -53,7 +56,7 @@ fn required_feature_level(change: &Change) -> FeatureLevel {
         Change::Region(_) | Change::RemoveRegion(..) => FeatureLevel::V0_3,
         Change::UpdateLink(_) => FeatureLevel::V0_3,
         Change::ShardSets(_) => FeatureLevel::V0_3,
-        Change::Schemas(_) => FeatureLevel::V0_3,
+        Change::Schemas(_) | Change::Homes(_) => FeatureLevel::V0_3,
         Change::Genesis(_)
         | Change::DeleteStream(_)
         | Change::RegisterNode(_)
@@ -153,6 +156,10 @@ impl Catalog {
             Change::Audit(change) => apply_audit_change(self, change, at),
             Change::Billing(change) => change_billing(self, *change, at),
             Change::Schemas(command) => change_schemas(self, *command, at),
+            Change::Homes(command) => match command.change {
+                Some(HomeChange::CreateStream(create)) => self.create_home_stream(create, at),
+                change => change_homes(self, change, at),
+            },
             Change::RaiseFeatureLevel(level) => self.raise_feature_level(level),
         }
     }
@@ -197,6 +204,18 @@ impl Catalog {
             return Err(system_tenant_error());
         }
         self.insert_stream(request, None, at)
+    }
+
+    fn create_home_stream(&mut self, create: v1::CatalogCreateHomeStream, at: Timestamp) -> Reply {
+        let home = create.settings.as_ref().and_then(|settings| settings.home.clone()).unwrap_or_default();
+        let name = StreamName::new(create.name).map_err(|error| invalid_name_error(&error))?;
+        let (tenant, settings) = (TenantId(create.tenant_id), settings_from_wire(create.settings)?);
+        // The stream's regions are known only once it exists, so create it in a copy that can be discarded.
+        let mut catalog = self.clone();
+        let outcome = catalog.create_stream(CreateStream { tenant, name, settings }, at)?;
+        add_home(&mut catalog, &outcome, &home)?;
+        *self = catalog;
+        Ok(outcome)
     }
 
     fn change_shard_sets(&mut self, change: ShardSetChange, at: Timestamp) -> Reply {
@@ -344,6 +363,7 @@ impl Catalog {
         self.streams.remove_mut(&id);
         self.trim_cursors.remove_mut(&id);
         self.trim_times.remove_mut(&id);
+        self.homes.by_stream.remove_mut(&id);
         self.schemas.remove_stream(stream.tenant, id);
         if let Some(ids_by_name) = self.stream_ids_by_name.get(&stream.tenant) {
             let ids_by_name = ids_by_name.remove(&stream.name);

@@ -10,6 +10,7 @@ use meridian_types::{
 };
 use meridian_wire::v1;
 pub use meridian_wire::v1::catalog_billing::Change as BillingChange;
+pub use meridian_wire::v1::catalog_home_change::Change as HomeChange;
 use uuid::Uuid;
 
 use super::links::UpdateLink;
@@ -89,6 +90,8 @@ pub enum Change {
     Billing(Box<v1::CatalogBilling>),
     /// Changes schemas, their settings, or a stream's contract.
     Schemas(Box<v1::SchemaCommand>),
+    /// Creates a home stream, moves its home, or sets a tenant's defaults for Kafka clients.
+    Homes(Box<v1::CatalogHomeChange>),
     /// Enables the commands of the next feature level.
     RaiseFeatureLevel(u32),
 }
@@ -97,6 +100,19 @@ pub enum Change {
 impl Eq for Change {}
 
 impl Change {
+    /// A command for home streams.
+    pub fn home(change: HomeChange) -> Self {
+        Self::Homes(Box::new(v1::CatalogHomeChange { change: Some(change) }))
+    }
+
+    /// Whether the change can give a stream new partitions.
+    pub fn may_add_partitions(&self) -> bool {
+        match self {
+            Self::Homes(command) => matches!(command.change, Some(HomeChange::CreateStream(_))),
+            change => matches!(change, Self::CreateStream(_) | Self::UpdateStream(_)),
+        }
+    }
+
     /// A billing command. `CatalogBilling` in catalog.proto describes which changes need an `expected_version`.
     pub fn billing(change: BillingChange, expected_version: Option<u64>) -> Self {
         Self::Billing(Box::new(v1::CatalogBilling { expected_version, change: Some(change) }))

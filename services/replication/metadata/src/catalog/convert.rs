@@ -79,6 +79,7 @@ impl From<&Command> for v1::CatalogCommand {
             Change::RemoveRegion(region, step) => WireChange::RemoveRegion(removal_to_wire(*region, step)),
             Change::Audit(change) => WireChange::Audit(change.into()),
             Change::Billing(change) => WireChange::Billing(v1::CatalogBilling::clone(change)),
+            Change::Homes(change) => WireChange::ChangeHomes(v1::CatalogHomeChange::clone(change)),
             Change::Schemas(change) => WireChange::ChangeSchemas(v1::SchemaCommand::clone(change)),
             Change::RaiseFeatureLevel(level) => {
                 WireChange::RaiseFeatureLevel(v1::CatalogRaiseFeatureLevel { level: *level })
@@ -158,6 +159,7 @@ impl TryFrom<v1::CatalogCommand> for Command {
             }
             WireChange::Audit(change) => Change::Audit(change.try_into()?),
             WireChange::Billing(change) => Change::Billing(Box::new(change)),
+            WireChange::ChangeHomes(change) => Change::Homes(Box::new(change)),
             WireChange::ChangeSchemas(change) => Change::Schemas(Box::new(change)),
             WireChange::RaiseFeatureLevel(raise) => Change::RaiseFeatureLevel(raise.level),
         };
@@ -491,6 +493,7 @@ impl From<&Outcome> for v1::CatalogReply {
                     first_number: first_invoice_number,
                 })
             }
+            &Outcome::HomesChanged(changed) => WireReply::HomesChanged(v1::CatalogHomeChanged { changed }),
             Outcome::SchemasChanged(reply) => WireReply::SchemasChanged(*reply),
             Outcome::FeatureLevelRaised(level) => {
                 WireReply::FeatureLevelRaised(v1::CatalogFeatureLevelRaised { level: *level })
@@ -551,6 +554,7 @@ pub(super) fn reply_from_wire(wire: v1::CatalogReply) -> Result<Reply, CatalogEr
             revision,
             first_number: first_invoice_number,
         }) => Outcome::BillingChanged { changed, revision, first_invoice_number },
+        WireReply::HomesChanged(reply) => Outcome::HomesChanged(reply.changed),
         WireReply::SchemasChanged(reply) => Outcome::SchemasChanged(reply),
         WireReply::FeatureLevelRaised(raised) => Outcome::FeatureLevelRaised(raised.level),
     }))

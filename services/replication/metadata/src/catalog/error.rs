@@ -63,6 +63,7 @@ impl From<CatalogError> for ApiError {
             | CatalogErrorCode::FactsFull
             | CatalogErrorCode::StreamProtected
             | CatalogErrorCode::ShardSet
+            | CatalogErrorCode::Home
             | CatalogErrorCode::SchemaRegistry
             | CatalogErrorCode::AuditFull => Reason::CatalogRefused,
         };

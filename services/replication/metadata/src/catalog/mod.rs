@@ -18,6 +18,8 @@ mod drain;
 mod error;
 mod feature_level;
 mod fields;
+mod home_changes;
+mod homes;
 mod links;
 mod machine;
 mod metering;
@@ -54,13 +56,15 @@ pub use access::Access;
 pub use billing::{Billing, OrganisationRow, RateCardRow};
 pub use billing_changes::{MAX_CARD_BYTES, format_invoice_number};
 pub use command::{
-    AccessChange, AuditChange, BillingChange, Change, Command, CreateStream, Genesis, RequestId,
+    AccessChange, AuditChange, BillingChange, Change, Command, CreateStream, Genesis, HomeChange, RequestId,
     RestoreRegion, SettleDeletion, UpdateStream,
 };
 pub use drain::{NodeLogs, ShardLog, check_drained};
 pub use error::{CatalogError, CatalogErrorCode};
 pub use feature_level::{FeatureLevel, MAX_FEATURE_LEVEL};
 pub use fields::check_name;
+pub use home_changes::{check_home_region, failover_voters, possible_homes, require_home};
+pub use homes::{Homes, segment_kind_to_wire};
 pub use links::{LinkSettings, Pause, UpdateLink};
 pub use metering::HOUR_MS;
 pub use organisations::check_organisation;

@@ -56,6 +56,7 @@ pub(super) fn remove_region(catalog: &mut Catalog, id: RegionId, step: RemovalSt
         _ if region.is_removed() => {}
         RemovalStep::Begin { discard_history } if region.removal.is_none() => {
             check_removal(catalog, &region, discard_history)?;
+            check_has_no_homes(catalog, &region)?;
             let next = Removal { discards_history: discard_history, ..next };
             if region.state == RegionState::Witness || has_never_started(catalog, &region) {
                 finish(catalog, id, next)?;
@@ -125,6 +126,21 @@ fn lower_recovery_targets(catalog: &mut Catalog, surviving_seqs: &BTreeMap<Shard
             records.for_each(|past| past.limit_remote_seq(shard.no, *seq));
         });
     }
+}
+
+/// Checks that a region can stop accepting events. After a forced removal, other regions take over its homes instead.
+fn check_has_no_homes(catalog: &Catalog, region: &RegionRow) -> Result<(), CatalogError> {
+    let homes = catalog.homes().iter().filter(|(_, home)| home.origin.region == region.id).count();
+    if homes == 0 {
+        return Ok(());
+    }
+    let message = format!(
+        "cannot remove region {0}: it is the home of {1}; move the homes first, with `meridian region failover {0} --to \
+         REGION`",
+        region.name,
+        counted(homes, "stream")
+    );
+    Err(catalog_error(Code::RegionNotRemovable, message))
 }
 
 /// An added region starts only once all its founders are registered.

@@ -44,6 +44,8 @@ pub enum Outcome {
     LinkUpdated(bool),
     /// A `ShardSetChange` was applied. False if nothing changed.
     ShardSetsChanged(bool),
+    /// A `HomeChange` other than the creation of a stream was applied. False if nothing changed.
+    HomesChanged(bool),
     BillingChanged {
         /// False if the change was a no-op.
         changed: bool,

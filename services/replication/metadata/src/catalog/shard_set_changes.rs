@@ -10,6 +10,7 @@ use meridian_types::{
 };
 
 use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
+use super::home_changes::check_keeps_home;
 use super::past_incarnation::PastIncarnation;
 use super::region_state::RegionState;
 use super::removal::retains_as_much;
@@ -103,7 +104,7 @@ fn check_min_regions(
     }
 }
 
-/// Checks that a stream with the regions `regions` keeps a region that retains as much of its history as any that leaves.
+/// Checks that a stream with the regions `regions` keeps its home, and a region that retains as much of its history as any that leaves.
 fn check_history(
     catalog: &Catalog,
     stream: &StreamRow,
@@ -111,6 +112,7 @@ fn check_history(
     now: Timestamp,
 ) -> Result<(), CatalogError> {
     let (Some(regions), Some(set)) = (regions, catalog.set_of(stream)) else { return Ok(()) };
+    check_keeps_home(catalog, stream, regions)?;
     let remaining = lasting_regions(catalog, regions);
     let is_covered = |region: &RegionRow| {
         let mut others = remaining.iter().filter_map(|id| catalog.region(*id));

@@ -65,6 +65,7 @@ impl Catalog {
             ..v1::CatalogState::default()
         };
         access_wire::write_access_to_snapshot(&self.access, &mut wire_state);
+        self.homes.write_to_snapshot(&mut wire_state);
         wire_state.encode_to_vec().into()
     }
 
@@ -91,6 +92,7 @@ impl Catalog {
             next_tenant_id: state.next_tenant_id,
             ..Self::default()
         };
+        catalog.homes = super::homes::Homes::from_snapshot(&state).map_err(to_unsupported_error)?;
         catalog.access = access_wire::read_snapshot(&mut state).map_err(to_unsupported_error)?;
         catalog.billing = billing::from_snapshot(state.billing).map_err(to_unsupported_error)?;
         catalog.schemas = SchemaStore::from_snapshot(state.schemas).map_err(|e| damaged_error(&e.message))?;

@@ -17,6 +17,7 @@ use super::access::Access;
 use super::billing::Billing;
 use super::command::RequestId;
 use super::feature_level::FeatureLevel;
+use super::homes::Homes;
 use super::links::{LinkSettings, Links};
 use super::region_state::RegionState;
 use super::reply::Outcome;
@@ -55,6 +56,7 @@ pub struct Catalog {
     pub(crate) billing: Billing,
     pub(crate) share_groups: ShareGroups,
     pub(crate) links: Links,
+    pub(crate) homes: Homes,
     pub(crate) shard_sets: ShardSets,
     pub(crate) schemas: SchemaStore,
     /// Total number of partitions in each tenant's streams.
@@ -82,6 +84,11 @@ impl Catalog {
     /// The schema registry and the streams' contracts.
     pub fn schemas(&self) -> &SchemaStore {
         &self.schemas
+    }
+
+    /// The homes of home streams, and tenants' defaults for Kafka clients.
+    pub fn homes(&self) -> &Homes {
+        &self.homes
     }
 
     /// The stored settings of Kafka share groups.

@@ -16,6 +16,8 @@ mod removal;
 mod retention;
 #[path = "schemas_tests.rs"]
 mod schema_registry;
+#[path = "homes_tests.rs"]
+mod homes_tests;
 #[path = "shard_set_tests.rs"]
 mod shard_sets;
 

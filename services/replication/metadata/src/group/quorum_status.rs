@@ -91,6 +91,20 @@ impl<M: StateMachine> GroupHandle<M> {
         recent_leader.or(is_sole_voter.then_some(status.node))
     }
 
+    /// Returns those of `nodes` that `observer`, which may be the local node, can reach. Returns `None` if `observer`
+    /// does not respond.
+    pub async fn nodes_reachable_from(&self, observer: NodeId, nodes: BTreeSet<NodeId>) -> Option<Vec<NodeId>> {
+        let task = self.run_on_runtime(move |shared| async move {
+            if observer == shared.config.node {
+                return Some(shared.probe_nodes(&nodes, PROBE_TIMEOUT).await);
+            }
+            let probe = nodes.iter().map(|node| node.0).collect();
+            let response = shared.request_status(observer, probe, PROBE_TIMEOUT + PROBE_TIMEOUT / 2).await?;
+            Some(response.heard.into_iter().map(NodeId).collect())
+        });
+        task.await.ok().flatten()
+    }
+
     /// Returns the Raft group's voters and leader as seen by `node`, which may be the local node. Returns `None` if
     /// `node` does not respond within `timeout`.
     pub async fn quorum_status_of(&self, node: NodeId, timeout: Duration) -> Option<QuorumStatus> {

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use v1::subscribe_response::Response as ResponseKind;
 
 use super::key_scan::KeyIndex;
+use super::home::HomeState;
 use super::{CloseReason, Subscription, saturating_i64};
 use crate::gateway::quota_table::limit::LimitKind;
 use crate::quotas::accounting::charge_for_read;
@@ -90,6 +91,11 @@ impl Subscription {
         if self.pending_repairs.has_retry_scheduled(due_read.lane) {
             return Ok(false);
         }
+        if self.waits_for_home_order(due_read.lane) {
+            self.plan.pause_lane(due_read.lane);
+            self.advance_merge(due_read.lane);
+            return Ok(true);
+        }
         if self.waits_for_other_lane(due_read.lane) {
             return Ok(true);
         }
@@ -132,6 +138,7 @@ impl Subscription {
             // The lane may have grown since the gap was found.
             self.plan.requeue(due_read.lane);
         }
+        self.advance_home_order(due_read.lane, due_read.from_offset);
         self.advance_merge(due_read.lane);
         if let Some(Gap { first_offset, next_offset }) = gap {
             self.caught_up_sent = false;
@@ -165,7 +172,9 @@ impl Subscription {
         out: &ResponseStream<ResponseChunk>,
     ) -> Result<(), CloseReason> {
         let mut tracker = DeliveryTracker::new(lane, self.format.min_event_time(), self.gateway.traces());
-        let is_shared = self.key_index.is_none() && self.stream_readers.should_share_responses();
+        // Other readers may have received these batches before they became late.
+        let may_be_late = |state: &HomeState| lane.origin != state.home.origin || state.home.ordered_end(lane.partition, lane.origin) > Offset::ZERO;
+        let is_shared = self.key_index.is_none() && !self.home_state.as_ref().is_some_and(may_be_late) && self.stream_readers.should_share_responses();
         let cache_key =
             self.format.shareable_response_form().filter(|_| is_shared).map(|cache_key| (lane, cache_key));
         let mut selections = selections.into_iter();
@@ -355,8 +364,15 @@ impl Subscription {
                 self.plan.requeue(lane);
                 Ok(None)
             }
-            (Ok(Some((stored, end, permit))), _) => {
+            (Ok(Some((mut stored, mut end, permit))), _) => {
                 self.pending_repairs.clear(lane);
+                if self.home_state.is_some() {
+                    let Some(span_end) = Box::pin(self.restrict_to_home_order(lane, &mut stored, end)).await? else {
+                        self.plan.requeue(lane);
+                        return Ok(None);
+                    };
+                    end = span_end;
+                }
                 self.plan.update_blocking_transaction(lane, &stored);
                 let (batches, end) = to_read_committed_view((stored, end));
                 Ok(Some((batches, end, permit)))

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::{CloseReason, Subscription};
 use crate::gateway::Gateway;
+use crate::subscribe::home_order::abort_late_transactions;
 use crate::subscribe::newest_by_key::NewestByKey;
 use crate::subscribe::pending_repairs::PendingRepairs;
 use crate::subscribe::response_packer::ResponseChunk;
@@ -257,8 +258,13 @@ impl KeyScanner {
     async fn try_read(&self, lane: Lane, from: Offset) -> Result<LaneRead, ApiError> {
         let gateway = &self.gateway;
         let max_bytes = gateway.config().subscriber_buffer_bytes;
-        let read_committed_batches =
-            || read_in_region(gateway.reads(), lane, from, max_bytes).map_ok(to_read_committed_view);
+        let to_view = |(mut batches, end): (Vec<LaneBatch>, Offset)| {
+            if let Some(home) = gateway.catalog().state().homes().get(lane.stream) {
+                abort_late_transactions(home, lane, &mut batches);
+            }
+            to_read_committed_view((batches, end))
+        };
+        let read_committed_batches = || read_in_region(gateway.reads(), lane, from, max_bytes).map_ok(to_view);
         read_with_permit(&gateway.budgets().delivery_memory, max_bytes, read_committed_batches).await
     }
 }

@@ -308,6 +308,9 @@ impl UndeliveredHlcBounds {
         stalled: &[v1::StalledTransaction],
     ) -> impl Fn(Lane) -> Option<Hlc> {
         move |lane: Lane| {
+            if plan.is_paused(lane) {
+                return None;
+            }
             if plan.may_have_more(lane) {
                 return Some(Hlc::ZERO);
             }

@@ -147,7 +147,7 @@ impl<C: Caller> ResponseBuilder<'_, C> {
                 match topic.as_ref().map(|topic| (topic, topic.lane(partition.partition))) {
                     Some((topic, Some(lane))) => {
                         let lanes = streams.entry(topic.stream().name.clone()).or_default();
-                        lanes.insert(lane, (partition, topic.leader_epoch()));
+                        lanes.extend(topic.stream().stored_lanes(lane).map(|lane| (lane, (partition, topic.leader_epoch()))));
                     }
                     Some(_) => self.set_error(partition, ResponseError::UnknownTopicOrPartition.into()),
                     None => self.set_error(partition, ResponseError::UnknownTopicId.into()),
@@ -242,6 +242,7 @@ impl<C: Caller> ResponseBuilder<'_, C> {
         leased: Vec<v1::LeasedEvent>,
         max_bytes: usize,
     ) -> bool {
+        let view = self.session.caller().cached_stream(stream.as_str());
         let (stream, now): (Arc<str>, _) = (stream.as_str().into(), Instant::now().into_std());
         let lease_ms = leased.iter().map(|leased| leased.lease_ms).min().unwrap_or(0);
         let (mut leases, mut leases_to_release, mut bytes) = (Vec::new(), Vec::new(), 0);
@@ -258,9 +259,11 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             };
             // The lease may be for a lane that was not requested, because a node that runs the previous release
             // ignores the request's lane filter.
-            let partition_and_epoch = leased.lane.and_then(|lane| lanes.get(&Lane::try_from(&lane).ok()?));
-            let partition_record =
-                partition_and_epoch.zip(leased.event.map(|event| LeasedRecord::new(event, leased.tries)));
+            let lane = leased.lane.and_then(|lane| Lane::try_from(&lane).ok());
+            let partition_record = lane.zip(leased.event).and_then(|(lane, event)| {
+                let offset = view.as_ref()?.event_offset(lane, meridian_types::Offset(event.offset))?.0;
+                Some((lanes.get(&lane)?, LeasedRecord::new(v1::StoredEvent { offset, ..event }, leased.tries)))
+            });
             // Add an event's size even if the event does not fit, so that no later, smaller event is delivered ahead
             // of it.
             bytes += partition_record.as_ref().map_or(0, |(_, record)| record.max_encoded_bytes());

@@ -109,8 +109,8 @@ async fn describe_offsets<C: Caller>(
         };
         let partitions = partitions.into_iter().map(|partition| {
             let lane = topic.as_ref().and_then(|topic| topic.lane(partition));
-            let start_offset =
-                cursor.as_ref().zip(lane).map(|(cursor, lane)| cursor.next(lane.origin, lane.partition));
+            let start_offset = topic.as_ref().zip(cursor.as_ref()).zip(lane);
+            let start_offset = start_offset.map(|((topic, cursor), lane)| topic.stream().topic_offset(lane, cursor));
             DescribeShareGroupOffsetsResponsePartition::default()
                 .with_partition_index(partition)
                 .with_start_offset(
@@ -191,13 +191,13 @@ async fn alter_offsets<C: Caller>(
                     topic.lane(partition.partition_index).ok_or(ResponseError::UnknownTopicOrPartition)?;
                 let start_offset =
                     u64::try_from(partition.start_offset).map_err(|_| ResponseError::InvalidRequest)?;
-                Ok((lane, Offset(start_offset)))
+                Ok(topic.stream().stored_positions(lane, Offset(start_offset)))
             });
             let (error, message) = error_fields(&lane_and_offset);
             let response = AlterShareGroupOffsetsResponsePartition::default()
                 .with_partition_index(partition.partition_index);
             partitions.push(response.with_error_code(error).with_error_message(message));
-            lanes.extend(lane_and_offset);
+            lanes.extend(lane_and_offset.unwrap_or_default());
         }
         if let Some(topic) = topic.as_ref().ok().filter(|_| !lanes.is_empty()) {
             set_start_offsets(caller, &name, topic.stream(), lanes.into_iter()).await?;

@@ -12,7 +12,7 @@ use super::input::{FenceOutcome, FenceResponse, Heartbeat, Input};
 use super::liveness::Liveness;
 use super::rank::{Ranking, rank};
 use super::tracker::{ShardContext, ShardTracker, StepPlan};
-use crate::placement::{Placement, PlacementChange, ShardRow};
+use meridian_metadata::placement::{Placement, PlacementChange, ShardRow};
 
 /// Drives a region's placement while this node leads the placement group. Created on gaining leadership and dropped on
 /// losing it.

@@ -4,7 +4,7 @@
 use meridian_types::NodeId;
 use meridian_types::mutant::{self, Mutant};
 
-use crate::placement::ShardRow;
+use meridian_metadata::placement::ShardRow;
 
 /// Returns the replica sets in which an election needs a majority: the current set and, during a set change, the
 /// previous set.

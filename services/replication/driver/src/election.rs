@@ -18,7 +18,7 @@ use meridian_types::{Boot, LeaderEpoch, LogEnd, NodeId, Seq, ShardId, Timestamp}
 use super::config::{Config, has_elapsed};
 use super::rank::{Ranking, rank};
 use super::rules;
-use crate::placement::{ShardRow, majority_size};
+use meridian_metadata::placement::{ShardRow, majority_size};
 
 /// Number of fence requests sent to a replica before exponential backoff starts.
 const ATTEMPTS_BEFORE_BACKOFF: u32 = 4;

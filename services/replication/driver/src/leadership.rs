@@ -9,7 +9,7 @@ use super::config::has_elapsed;
 use super::core::PlacementDriver;
 use super::effect::ElectionResult;
 use super::tracker::{Announcement, ShardContext, ShardTracker, StepPlan};
-use crate::placement::{ElectedLeader, Placement, PlacementChange, majority_size};
+use meridian_metadata::placement::{ElectedLeader, Placement, PlacementChange, majority_size};
 
 /// Minimum time between leadership transfers of a shard whose leader is stopping, and so cannot wait long.
 const STOP_RETRY_INTERVAL: Duration = Duration::from_millis(100);

@@ -2,7 +2,7 @@
 
 use meridian_types::{LeaderEpoch, NodeId, SetVersion, ShardId};
 
-use crate::placement::{ElectedLeader, PlacementChange};
+use meridian_metadata::placement::{ElectedLeader, PlacementChange};
 
 /// An action for the caller. A step produces at most one proposal, and at most one message of each kind per node.
 #[derive(Clone, Debug, PartialEq, Eq)]

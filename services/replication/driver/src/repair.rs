@@ -9,7 +9,7 @@ use super::core::PlacementDriver;
 use super::input::LeaderReport;
 use super::rank::{Ranking, rank};
 use super::tracker::{ShardContext, ShardTracker, StepPlan};
-use crate::placement::{Placement, PlacementChange, ReplicaMove, ShardRow, majority_size};
+use meridian_metadata::placement::{Placement, PlacementChange, ReplicaMove, ShardRow, majority_size};
 
 /// The next change that a replica set needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use meridian_types::{LeaderEpoch, NodeId, ShardId, Timestamp};
 
 use super::effect::{Effect, ElectionResult};
 use super::election::ElectionRound;
-use crate::placement::{Placement, PlacementChange, ShardRow};
+use meridian_metadata::placement::{Placement, PlacementChange, ShardRow};
 
 /// Maximum number of changes in one proposal, so that the command fits in one Raft message.
 const MAX_CHANGES_PER_PROPOSAL: usize = 500;

@@ -15,8 +15,13 @@ use meridian_types::{
 };
 
 use super::*;
-use crate::placement::{Bootstrap, ElectedLeader, JoinRequest, Placement, PlacementChange, ShardRow};
-use crate::tests_support::{TEST_CLUSTER_UUID, disk_uuid};
+use meridian_metadata::placement::{Bootstrap, ElectedLeader, JoinRequest, Placement, PlacementChange, ShardRow};
+
+const TEST_CLUSTER_UUID: meridian_types::ClusterUuid = meridian_types::ClusterUuid(uuid::Uuid::from_u128(0xC1));
+
+fn disk_uuid(node: u32) -> meridian_types::DiskUuid {
+    meridian_types::DiskUuid(uuid::Uuid::from_u128(0xD0 + u128::from(node)))
+}
 
 pub(super) fn shard(shard_no: u16) -> ShardId {
     ShardId { origin: Origin::first(RegionId(1)), no: ShardNo(shard_no) }

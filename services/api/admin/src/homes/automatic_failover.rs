@@ -1,0 +1,96 @@
+//! Takes over the homes of a region that a majority of the regions and witnesses no longer reaches. The leader of each
+//! region's placement group does this.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::future::join_all;
+use meridian_metadata::catalog::{failover_voters, possible_homes};
+use meridian_types::RegionId;
+use meridian_types::home::Move;
+use tokio::time::Instant;
+
+use super::mover::{MAX_CONCURRENT_MOVES, leads_region};
+use super::probes::{is_reachable, reaches};
+use super::requests::move_and_wait;
+use crate::admin::Admin;
+
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a home must be unreachable. A region whose nodes restart quickly keeps its homes.
+const UNREACHABLE_THRESHOLD: Duration = Duration::from_secs(3);
+
+/// Returns the region that takes over a stream. `accusers` are the voters that do not reach its home, and `candidates`
+/// are its possible homes, in the order of preference.
+fn successor(voter_count: usize, accusers: &BTreeSet<RegionId>, mut candidates: impl Iterator<Item = RegionId>) -> Option<RegionId> {
+    candidates.find(|candidate| accusers.contains(candidate)).filter(|_| accusers.len() > voter_count / 2)
+}
+
+/// Probes the other regions that are homes with automatic failover, and fails them over. Never returns.
+pub async fn run_automatic_failover(admin: Admin) {
+    let local_region = admin.host().local_origin().region;
+    let mut unreachable_since: BTreeMap<RegionId, Instant> = BTreeMap::new();
+    loop {
+        tokio::time::sleep(PROBE_INTERVAL).await;
+        let (catalog, previous) = (admin.catalog().state(), std::mem::take(&mut unreachable_since));
+        if !leads_region(&admin) {
+            continue;
+        }
+        let homes = catalog.homes().iter().filter(|(_, home)| home.automatic_failover).map(|(_, home)| home.origin.region);
+        let regions: BTreeSet<RegionId> = homes.filter(|region| *region != local_region).collect();
+        let probed_at = Instant::now();
+        let results = join_all(regions.iter().map(|region| is_reachable(&admin, *region))).await;
+        for (region, _) in regions.into_iter().zip(results).filter(|(_, is_reachable)| !is_reachable) {
+            let since = previous.get(&region).copied().unwrap_or(probed_at);
+            unreachable_since.insert(region, since);
+            if since.elapsed() >= UNREACHABLE_THRESHOLD {
+                Box::pin(take_over(&admin, region)).await;
+            }
+        }
+    }
+}
+
+async fn take_over(admin: &Admin, failed_region: RegionId) {
+    let (catalog, local_region) = (admin.catalog().state(), admin.host().local_origin().region);
+    let voters: Vec<RegionId> = failover_voters(&catalog).map(|region| region.id).collect();
+    let others: Vec<RegionId> = voters.iter().copied().filter(|voter| ![failed_region, local_region].contains(voter)).collect();
+    let votes = join_all(others.iter().map(|voter| reaches(admin, *voter, failed_region))).await;
+    let accusers = others.into_iter().zip(votes).filter(|(_, reaches)| *reaches == Some(false));
+    let accusers: BTreeSet<RegionId> = accusers.map(|(voter, _)| voter).chain([local_region]).collect();
+    let mut moves = Vec::new();
+    for (stream, home) in catalog.homes().iter() {
+        if let Some(row) = catalog.stream(stream)
+            && home.automatic_failover
+            && home.origin.region == failed_region
+            && !home.pending_move.is_some_and(|pending_move| pending_move.is_forced)
+            && successor(voters.len(), &accusers, possible_homes(&catalog, row).map(|region| region.id)) == Some(local_region)
+        {
+            moves.push(move_and_wait(admin, row, Move { to: local_region, is_forced: true }, Some(home.revision)));
+        }
+    }
+    let mut results = futures::stream::iter(moves).buffer_unordered(MAX_CONCURRENT_MOVES);
+    while let Some(result) = results.next().await {
+        if let Err(error) = result {
+            tracing::warn!(%error, "automatic failover of a stream's home failed; retrying");
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_candidate_among_a_majority_takes_over() {
+        let successor = |voters, accusers: &[u16], candidates: &[u16]| {
+            let accusers = accusers.iter().copied().map(RegionId).collect();
+            successor(voters, &accusers, candidates.iter().copied().map(RegionId)).map(|region| region.0)
+        };
+        assert_eq!(successor(3, &[2, 3], &[1, 2, 3]), Some(2));
+        assert_eq!(successor(3, &[2], &[1, 2, 3]), None);
+        assert_eq!(successor(4, &[2, 3], &[1, 2, 3, 4]), None);
+        // Region 2 is down too, and region 3 does not store the stream.
+        assert_eq!(successor(5, &[3, 4, 5], &[1, 2, 4]), Some(4));
+    }
+}

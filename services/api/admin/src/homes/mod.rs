@@ -1,0 +1,10 @@
+//! Moves the homes of home streams (docs/internals/home-streams.md).
+//!
+//! A request only records in the catalog that a move has begun. The new home region then finishes it, so a move
+//! survives the loss of the node that received the request.
+
+pub mod automatic_failover;
+pub(crate) mod cut;
+pub mod mover;
+mod probes;
+pub(crate) mod requests;

@@ -1,0 +1,165 @@
+//! Finishes the moves to this region, takes over the homes of ended origins, and appends late events. The leader of the
+//! region's placement group does this.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use meridian_metadata::catalog::{Catalog, Change, HomeChange, Outcome, StreamRow, possible_homes};
+use meridian_types::home::{Move, StreamHome};
+use meridian_types::{Cursor, RegionId, StreamId};
+use meridian_wire::{ApiError, v1};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::cut::{choose_ends, find_cut, stored_extents};
+use crate::admin::Admin;
+
+/// A move that has not finished after this time is cancelled, so that the old home can continue.
+pub(super) const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const MAX_CONCURRENT_MOVES: usize = 32;
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Number of streams that are checked for late events per [`POLL_INTERVAL`].
+const LATE_CHECKS_PER_POLL: usize = 100;
+
+pub(super) fn leads_region(admin: &Admin) -> bool {
+    admin.is_ready() && admin.region().placement_group_status().1 == Some(admin.local_node().node)
+}
+
+/// Begins a move, unless `revision` is set and the home has changed since. Returns whether it began.
+///
+/// # Errors
+/// The catalog rejects the move or is unavailable.
+pub(super) async fn begin_move(admin: &Admin, stream: StreamId, requested: Move, revision: Option<u64>) -> Result<bool, ApiError> {
+    let (region, forced) = (requested.to.0.into(), requested.is_forced);
+    let begin = HomeChange::BeginMove(v1::CatalogBeginMove { stream_id: stream.0, region, forced, revision });
+    Ok(admin.gateway().propose_change(Change::home(begin)).await? == Outcome::HomesChanged(true))
+}
+
+/// What this region must do for a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Task {
+    Finish,
+    Cancel,
+    /// Force the home to this region, because the old home was restored or removed.
+    TakeOver,
+}
+
+fn next_task(catalog: &Catalog, region: RegionId, stream: StreamId, home: &StreamHome, pending_for: Duration) -> Option<Task> {
+    match home.pending_move {
+        Some(_) if pending_for >= MOVE_TIMEOUT => Some(Task::Cancel),
+        Some(pending_move) => (pending_move.to == region).then_some(Task::Finish),
+        None if catalog.has_ended(home.origin) => {
+            let candidates = possible_homes(catalog, catalog.stream(stream)?).map(|candidate| candidate.id);
+            let successor = candidates.min_by_key(|candidate| *candidate != home.origin.region)?;
+            (successor == region).then_some(Task::TakeOver)
+        }
+        None => None,
+    }
+}
+
+/// Carries out this region's part in the moves of homes. Never returns.
+pub async fn run_home_moves(admin: Admin) {
+    let region = admin.host().local_origin().region;
+    let (mut applied, mut tasks) = (admin.catalog().watch_applied(), JoinSet::new());
+    // Both are keyed by the home's revision, so that a move does not wait for the one that it replaced.
+    let mut running: BTreeSet<(StreamId, u64)> = BTreeSet::new();
+    let mut pending_since: BTreeMap<(StreamId, u64), Instant> = BTreeMap::new();
+    loop {
+        tokio::select! {
+            Ok(()) = applied.changed() => {}
+            Some(Ok(key)) = tasks.join_next() => drop(running.remove(&key)),
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+        }
+        let (catalog, previously_pending) = (admin.catalog().state(), std::mem::take(&mut pending_since));
+        if !leads_region(&admin) {
+            continue;
+        }
+        for (stream, home) in catalog.homes().iter() {
+            let key = (stream, home.revision);
+            let mut pending_for = Duration::ZERO;
+            if home.pending_move.is_some() {
+                let since = previously_pending.get(&key).copied().unwrap_or_else(Instant::now);
+                pending_since.insert(key, since);
+                pending_for = since.elapsed();
+            }
+            if let Some(task) = next_task(&catalog, region, stream, home, pending_for)
+                && let Some(row) = catalog.stream(stream)
+                && (task != Task::TakeOver || running.len() + previously_pending.len() < MAX_CONCURRENT_MOVES)
+                && running.insert(key)
+            {
+                let (admin, row, home) = (admin.clone(), row.clone(), home.clone());
+                tasks.spawn(async move {
+                    let time_left = MOVE_TIMEOUT.saturating_sub(pending_for);
+                    if let Err(error) = Box::pin(run_task(&admin, task, &row, &home, time_left)).await {
+                        tracing::debug!(stream = %row.name, %error, "failed to move a stream's home; retrying");
+                        tokio::time::sleep(RETRY_DELAY).await;
+                    }
+                    key
+                });
+            }
+        }
+    }
+}
+
+async fn run_task(admin: &Admin, task: Task, stream: &StreamRow, home: &StreamHome, time_left: Duration) -> Result<(), ApiError> {
+    let is_forced = home.pending_move.is_some_and(|pending_move| pending_move.is_forced);
+    let ends = match task {
+        Task::TakeOver => {
+            let take_over = Move { to: admin.host().local_origin().region, is_forced: true };
+            return begin_move(admin, stream.id, take_over, Some(home.revision)).await.map(drop);
+        }
+        Task::Finish => tokio::time::timeout(time_left, find_cut(admin, stream, home, is_forced)).await.ok().transpose()?,
+        Task::Cancel => None,
+    };
+    let end = v1::CatalogEndMove {
+        stream_id: stream.id.0,
+        revision: home.revision,
+        ends: ends.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
+    };
+    if admin.gateway().propose_change(Change::home(HomeChange::EndMove(end))).await? == Outcome::HomesChanged(true) {
+        let (stream, from) = (&stream.name, admin.catalog().state().origin_name(home.origin));
+        match ends {
+            None => tracing::warn!(%stream, home = from, "cancelled the move of a stream's home, because it timed out"),
+            Some(_) if home.origin == admin.host().local_origin() => tracing::info!(%stream, "appended late events to a home stream"),
+            Some(_) => tracing::info!(%stream, from, forced = is_forced, "this region is now the stream's home"),
+        }
+    }
+    Ok(())
+}
+
+/// Appends the events that arrive from the earlier homes of this region's streams. Never returns.
+pub async fn run_late_events(admin: Admin) {
+    let mut last_checked = StreamId(0);
+    let mut last_seen: BTreeMap<StreamId, Cursor> = BTreeMap::new();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let (catalog, origin) = (admin.catalog().state(), admin.host().local_origin());
+        if !leads_region(&admin) {
+            continue;
+        }
+        let is_due = |(stream, home): &(StreamId, &Arc<StreamHome>)| {
+            *stream > last_checked && home.term > 1 && home.accepts_events_from(origin)
+        };
+        let due: Vec<_> = catalog.homes().iter().filter(is_due).take(LATE_CHECKS_PER_POLL).collect();
+        last_checked = due.get(LATE_CHECKS_PER_POLL - 1).map_or(StreamId(0), |(stream, _)| *stream);
+        last_seen.retain(|stream, _| catalog.homes().get(*stream).is_some());
+        for (stream, home) in due {
+            let (previous, Some(row)) = (last_seen.remove(&stream), catalog.stream(stream)) else { continue };
+            let Ok(mut extents) = stored_extents(&admin, row, home).await else { continue };
+            extents.retain(|extent| extent.lane.origin != origin);
+            let late_ends = choose_ends(stream, home, false, &extents);
+            if previous.as_ref() == Some(&late_ends) {
+                // Each move pauses publishers, so it waits until no more events arrive.
+                let to_self = Move { to: origin.region, is_forced: false };
+                if let Err(error) = begin_move(&admin, stream, to_self, Some(home.revision)).await {
+                    tracing::debug!(stream = %row.name, %error, "failed to append late events; retrying");
+                    break;
+                }
+            } else if late_ends.lanes().next().is_some() {
+                last_seen.insert(stream, late_ends);
+            }
+        }
+    }
+}

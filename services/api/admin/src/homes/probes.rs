@@ -1,0 +1,35 @@
+//! Finds out which regions are reachable, through the connections of the catalog's Raft group.
+
+use std::collections::BTreeSet;
+
+use futures::future::select_ok;
+use meridian_metadata::catalog::Catalog;
+use meridian_types::{NodeId, RegionId};
+
+use crate::admin::Admin;
+
+fn nodes_of(catalog: &Catalog, region: RegionId) -> BTreeSet<NodeId> {
+    catalog.all_nodes().filter(|node| node.region == region).map(|node| node.id).collect()
+}
+
+/// Returns whether the region or witness `observer` reaches a majority of the nodes of `region`, or `None` if no node
+/// of `observer` responds.
+pub(super) async fn reaches(admin: &Admin, observer: RegionId, region: RegionId) -> Option<bool> {
+    let catalog = admin.catalog().state();
+    let nodes = &nodes_of(&catalog, region);
+    let observers = match observer == admin.host().local_origin().region {
+        true => BTreeSet::from([admin.local_node().node]),
+        false => nodes_of(&catalog, observer),
+    };
+    if observers.is_empty() {
+        return None;
+    }
+    let probe = |node| Box::pin(async move { admin.catalog().nodes_reachable_from(node, nodes.clone()).await.ok_or(()) });
+    let (reachable, _) = select_ok(observers.into_iter().map(probe)).await.ok()?;
+    Some(reachable.len() > nodes.len() / 2)
+}
+
+/// Returns whether this node reaches a majority of the nodes of `region`.
+pub(super) async fn is_reachable(admin: &Admin, region: RegionId) -> bool {
+    reaches(admin, admin.host().local_origin().region, region).await != Some(false)
+}

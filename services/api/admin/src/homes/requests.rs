@@ -1,0 +1,146 @@
+//! Implements `MoveHome` and `FailOverRegion`.
+
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use meridian_metadata::catalog::{Catalog, Change, HomeChange, Outcome, RegionRow, StreamRow, check_home_region, require_home};
+use meridian_types::home::Move;
+use meridian_types::listed;
+use meridian_wire::{ApiError, Reason, v1};
+
+use super::mover::{MAX_CONCURRENT_MOVES, MOVE_TIMEOUT, begin_move};
+use super::probes::is_reachable;
+use crate::admin::Admin;
+use crate::streams::stream_message::stream_to_wire;
+
+/// How long after [`MOVE_TIMEOUT`] a request still waits for the move to be cancelled.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_LISTED_MOVES: usize = 1000;
+
+/// Explains that the failure of one of two regions also stops the catalog.
+fn explain_catalog_error(error: ApiError) -> ApiError {
+    if error.reason != Reason::CatalogUnavailable {
+        return error;
+    }
+    let message = "cannot move a home: the catalog has no reachable leader. A move needs a majority of the catalog's voters, \
+         so a cluster with two regions needs a witness to fail over. Restart the failed region, or wait for the election and try again";
+    ApiError { message: message.to_owned(), ..error }
+}
+
+/// Moves a home, and waits until this node knows the outcome.
+///
+/// # Errors
+/// The catalog rejects the move or is unavailable, or the move was cancelled or replaced.
+pub(super) async fn move_and_wait(admin: &Admin, stream: &StreamRow, requested: Move, revision: Option<u64>) -> Result<(), ApiError> {
+    begin_move(admin, stream.id, requested, revision).await.map_err(explain_catalog_error)?;
+    let has_ended = |_: &u64| admin.catalog().state().homes().get(stream.id).is_none_or(|home| home.pending_move.is_none());
+    let mut applied = admin.catalog().watch_applied();
+    let _ = tokio::time::timeout(MOVE_TIMEOUT + CANCEL_TIMEOUT, applied.wait_for(has_ended)).await;
+    let catalog = admin.catalog().state();
+    let (_, home) = require_home(&catalog, stream.id)?;
+    if home.origin.region == requested.to {
+        return Ok(());
+    }
+    let message = format!(
+        "the move of the home of stream {} did not finish, so its home is region {}. The new home must be running, and \
+         unless the move is forced, it must have mirrored all events of the old home; check `meridian lag`",
+        stream.name,
+        catalog.origin_name(home.origin)
+    );
+    Err(ApiError::new(Reason::DeadlineExceeded, message))
+}
+
+/// Fails if the new home is down, because publishers would be paused until the move times out.
+async fn check_target_reachable(admin: &Admin, target: &RegionRow) -> Result<(), ApiError> {
+    if is_reachable(admin, target.id).await {
+        return Ok(());
+    }
+    let message = format!("cannot move a home to region {}: most of its nodes are unreachable; choose another region", target.name);
+    Err(ApiError::new(Reason::CatalogRefused, message))
+}
+
+/// Implements MoveHome.
+pub(crate) async fn move_home(admin: &Admin, request: v1::MoveHomeRequest) -> Result<v1::MoveHomeResponse, ApiError> {
+    let (principal, stream) = admin.gateway().stream(request.stream.as_ref()).await?;
+    let catalog = admin.catalog().state();
+    let (_, home) = require_home(&catalog, stream.id)?;
+    let mut changed = false;
+    let target = match request.region.as_str() {
+        "" => None,
+        name => Some(check_home_region(&catalog, &stream, name)?),
+    };
+    if let Some(enabled) = request.automatic_failover.filter(|enabled| *enabled != home.automatic_failover) {
+        let change = HomeChange::SetAutomaticFailover(v1::CatalogAutomaticFailover { stream_id: stream.id.0, enabled });
+        changed = admin.gateway().commit_change(Change::home(change)).await? == Outcome::HomesChanged(true);
+    }
+    let destination = home.pending_move.map_or(home.origin.region, |pending_move| pending_move.to);
+    if let Some(target) = target.filter(|target| target.id != home.origin.region || target.id != destination) {
+        check_target_reachable(admin, target).await?;
+        if !request.force && !is_reachable(admin, home.origin.region).await {
+            let message = format!(
+                "cannot move the home of stream {}: its home, region {}, is unreachable. Use --force to move it anyway; \
+                 events that were not mirrored are then appended when that region returns",
+                stream.name,
+                catalog.origin_name(home.origin)
+            );
+            return Err(ApiError::new(Reason::CatalogRefused, message));
+        }
+        move_and_wait(admin, &stream, Move { to: target.id, is_forced: request.force }, None).await?;
+        changed = true;
+    }
+    let stream = stream_to_wire(&admin.catalog().state(), principal.tenant_name.as_str(), &stream);
+    Ok(v1::MoveHomeResponse { stream: Some(stream), changed })
+}
+
+fn find_region<'a>(catalog: &'a Catalog, name: &str) -> Result<&'a RegionRow, ApiError> {
+    catalog.regions().find(|region| region.name.as_str() == name).map(|region| &**region).ok_or_else(|| {
+        let regions = listed(catalog.live_regions().map(|region| &region.name));
+        ApiError::new(Reason::InvalidArgument, format!("there is no region {name} that stores events; the regions are: {regions}"))
+    })
+}
+
+/// Implements FailOverRegion.
+pub(crate) async fn fail_over_region(admin: &Admin, request: v1::FailOverRegionRequest) -> Result<v1::FailOverRegionResponse, ApiError> {
+    admin.check_readable()?;
+    let catalog = &admin.catalog().state();
+    let (from, to) = (find_region(catalog, &request.from)?, find_region(catalog, &request.to)?);
+    if from.id == to.id {
+        let message = format!("cannot fail over region {} to itself; name another region", from.name);
+        return Err(ApiError::new(Reason::InvalidArgument, message));
+    }
+    check_target_reachable(admin, to).await?;
+    let requested = Move { to: to.id, is_forced: request.force || !is_reachable(admin, from.id).await };
+    let mut moves = Vec::new();
+    for (stream, _) in catalog.homes().iter().filter(|(_, home)| home.origin.region == from.id) {
+        let Some(stream) = catalog.stream(stream) else { continue };
+        moves.push(async move {
+            let result = match check_home_region(catalog, stream, to.name.as_str()) {
+                Err(error) => Err(error.into()),
+                Ok(_) if request.dry_run && admin.catalog().leader().is_none() => {
+                    Err(explain_catalog_error(ApiError::new(Reason::CatalogUnavailable, "")))
+                }
+                Ok(_) if request.dry_run => Ok(()),
+                Ok(_) => move_and_wait(admin, stream, requested, None).await,
+            };
+            let tenant = catalog.tenant(stream.tenant).map(|tenant| tenant.name.to_string()).unwrap_or_default();
+            (v1::StreamRef { tenant, stream: stream.name.to_string() }, result)
+        });
+    }
+    let mut response = v1::FailOverRegionResponse { forced: requested.is_forced, ..Default::default() };
+    let mut results = futures::stream::iter(moves).buffer_unordered(MAX_CONCURRENT_MOVES);
+    while let Some((stream, result)) = results.next().await {
+        match &result {
+            Ok(()) => response.moved_count += 1,
+            Err(error) if error.reason == Reason::CatalogUnavailable => return Err(error.clone()),
+            Err(_) => response.failed_count += 1,
+        }
+        let error = result.err().map(|error| error.message).unwrap_or_default();
+        response.moves.push(v1::HomeMove { stream: Some(stream), error });
+    }
+    response.moves.sort_by_cached_key(|entry| {
+        (entry.error.is_empty(), entry.stream.clone().map(|name| (name.tenant, name.stream)))
+    });
+    response.moves.truncate(MAX_LISTED_MOVES);
+    response.changed = response.moved_count > 0 && !request.dry_run;
+    Ok(response)
+}

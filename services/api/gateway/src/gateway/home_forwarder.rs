@@ -1,0 +1,169 @@
+//! Sends the batches of home streams to their home region, in order, over one call per region.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use meridian_reads::peers::PeerError;
+use meridian_reads::reads::Reads;
+use meridian_region::{forward_result_from_wire, publish_to_wire};
+use meridian_shard::{Ack, Publish, PublishRejection};
+use meridian_types::{RegionId, StreamId};
+use meridian_wire::{ApiError, Reason, v1};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+use tonic::Streaming;
+
+const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a response is awaited after the batch's deadline, or after its stream's home has moved away.
+const RESPONSE_GRACE: Duration = Duration::from_secs(1);
+/// The most that the home's timeout is shortened by, so that its response arrives before the deadline.
+const MAX_RESPONSE_TRAVEL_TIME: Duration = Duration::from_secs(1);
+
+/// What the home reported besides the shard's reply: the regions that store the batch, or why it rejected the batch.
+pub(crate) type HomeReport = Arc<OnceLock<Result<Vec<String>, ApiError>>>;
+
+/// A batch for a stream whose home is another region.
+pub(crate) struct ForwardedBatch {
+    pub publish: Publish,
+    pub min_regions: u32,
+    pub from_client: bool,
+    pub pending: PendingForward,
+}
+
+/// The recipient of a forwarded batch's result. Dropping it reports that the outcome is unknown.
+pub(crate) struct PendingForward {
+    pub deadline: Instant,
+    pub reply: oneshot::Sender<Result<Ack, PublishRejection>>,
+    pub report: HomeReport,
+}
+
+/// The queue to each region. The publishers' memory permits bound its size.
+#[derive(Default)]
+pub(crate) struct HomeForwarder(Mutex<HashMap<RegionId, mpsc::UnboundedSender<ForwardedBatch>>>);
+
+impl HomeForwarder {
+    /// Queues a batch for `home`, behind the batches that were queued earlier.
+    pub fn send(&self, reads: &Reads, home: RegionId, batch: ForwardedBatch) {
+        let mut queues = self.0.lock();
+        let queue = queues.entry(home).or_insert_with(|| {
+            let (queue, batches) = mpsc::unbounded_channel();
+            tokio::spawn(forward_batches(reads.clone(), home, batches));
+            queue
+        });
+        let _ = queue.send(batch);
+    }
+}
+
+/// Connects to a node of `home` whenever there is a batch and no call, until the gateway is dropped.
+async fn forward_batches(reads: Reads, home: RegionId, mut batches: mpsc::UnboundedReceiver<ForwardedBatch>) {
+    // Start at a different node than this region's other nodes do.
+    let mut next_node = reads.local_node().node.0 as usize;
+    while let Some(first_batch) = batches.recv().await {
+        let nodes = reads.nodes_in(|region| region == home);
+        let mut call = None;
+        for _ in 0..nodes.len() {
+            let node = nodes[next_node % nodes.len()];
+            next_node += 1;
+            match reads.peers().publish_at_home(node).await {
+                Ok(opened) => {
+                    call = Some(opened);
+                    break;
+                }
+                Err(PeerError::Unreachable(reason)) => tracing::debug!(%node, reason, "cannot forward events to a node"),
+                Err(PeerError::Rejected(error)) => tracing::debug!(%node, %error, "cannot forward events to a node"),
+            }
+        }
+        if let Some((requests, responses)) = call {
+            let call = Call { requests, pending: BTreeMap::new(), next_id: 0 };
+            call.run(&reads, home, first_batch, &mut batches, responses).await;
+        } else {
+            for batch in [first_batch].into_iter().chain(std::iter::from_fn(|| batches.try_recv().ok())) {
+                let _ = batch.pending.reply.send(Err(PublishRejection::NotLeader));
+            }
+        }
+    }
+}
+
+fn rejection_from_wire(error: v1::Error) -> ApiError {
+    let reason = Reason::parse(&error.reason).unwrap_or(Reason::Internal);
+    ApiError::new(reason, format!("in the stream's home region: {}", error.message))
+}
+
+/// An open `PublishAtHome` call.
+struct Call {
+    requests: mpsc::UnboundedSender<v1::PublishAtHomeRequest>,
+    /// The batches without a response, by request id.
+    pending: BTreeMap<u64, (StreamId, PendingForward)>,
+    next_id: u64,
+}
+
+impl Call {
+    /// Forwards batches until the call breaks or the home stops responding.
+    async fn run(
+        mut self,
+        reads: &Reads,
+        home: RegionId,
+        first_batch: ForwardedBatch,
+        batches: &mut mpsc::UnboundedReceiver<ForwardedBatch>,
+        mut responses: Streaming<v1::PublishAtHomeResponse>,
+    ) {
+        self.send(first_batch);
+        let mut ticker = tokio::time::interval(EXPIRY_POLL_INTERVAL);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                biased;
+                response = responses.message() => match response {
+                    Ok(Some(response)) => self.complete(response),
+                    Ok(None) | Err(_) => return,
+                },
+                _ = ticker.tick(), if !self.pending.is_empty() => {
+                    if self.has_timed_out(reads, home) {
+                        return;
+                    }
+                }
+                batch = batches.recv() => match batch {
+                    Some(batch) => self.send(batch),
+                    None => return,
+                },
+            }
+        }
+    }
+
+    fn send(&mut self, ForwardedBatch { publish, min_regions, from_client, pending }: ForwardedBatch) {
+        let time_left = pending.deadline.saturating_duration_since(Instant::now());
+        let timeout = time_left.saturating_sub((time_left / 10).min(MAX_RESPONSE_TRAVEL_TIME));
+        self.next_id += 1;
+        self.pending.insert(self.next_id, (publish.stream, pending));
+        let _ = self.requests.send(v1::PublishAtHomeRequest {
+            call: None,
+            publish: Some(publish_to_wire(self.next_id, publish)),
+            min_regions,
+            timeout_ms: (timeout.as_millis() as u64).max(1),
+            from_client,
+        });
+    }
+
+    fn complete(&mut self, response: v1::PublishAtHomeResponse) {
+        let answer = response.answer.unwrap_or_default();
+        let Some((_, pending)) = self.pending.remove(&answer.id) else { return };
+        let _ = pending.report.set(response.error.map_or(Ok(response.regions), |error| Err(rejection_from_wire(error))));
+        if let Some(result) = forward_result_from_wire(answer) {
+            let _ = pending.reply.send(result);
+        }
+    }
+
+    /// Whether a response is overdue. A network partition does not close the connection, so the wait for a batch also
+    /// ends soon after its stream has failed over.
+    fn has_timed_out(&mut self, reads: &Reads, home: RegionId) -> bool {
+        let (catalog, now) = (reads.catalog().state(), Instant::now());
+        self.pending.values_mut().any(|(stream, pending)| {
+            if catalog.homes().get(*stream).is_some_and(|current| current.origin.region != home) {
+                pending.deadline = pending.deadline.min(now);
+            }
+            now > pending.deadline + RESPONSE_GRACE
+        })
+    }
+}

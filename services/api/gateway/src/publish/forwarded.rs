@@ -1,0 +1,104 @@
+//! Stores the batches that other regions forward to this region, because it is their stream's home.
+
+use std::sync::Arc;
+
+use meridian_batch::{BatchInfo, BatchView, Codec};
+use meridian_region::{decode_publish, forward_result_to_wire};
+use meridian_shard::PublishRejection;
+use meridian_transport::byte_budget::BytePermit;
+use meridian_transport::call_limits::BATCH_OVERHEAD_BYTES;
+use meridian_types::Timestamp;
+use meridian_wire::{ApiError, Reason, v1};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tonic::{Status, Streaming};
+
+use super::batch::{BatchMemory, CheckedBatch, EnqueueError, QueuedBatch, deadline_from_timeout};
+use super::route::{HomeRoute, home_route};
+use crate::gateway::Gateway;
+
+/// Maximum number of forwarded batches per call that wait for their shard or for other regions.
+pub const MAX_FORWARDED_BATCHES: usize = 4096;
+
+/// Implements `PublishAtHome` after its first message: queues each batch in order, and responds as they are stored.
+pub async fn store_forwarded_batches(
+    gateway: Gateway,
+    mut requests: Streaming<v1::PublishAtHomeRequest>,
+    responses: mpsc::Sender<Result<v1::PublishAtHomeResponse, Status>>,
+) {
+    let gateway = Arc::new(gateway);
+    loop {
+        let Ok(slot) = responses.clone().reserve_owned().await else { return };
+        let request = tokio::select! {
+            biased;
+            () = gateway.wait_until_draining() => return,
+            request = requests.message() => request,
+        };
+        let Ok(Some(request)) = request else { return };
+        let id = request.publish.as_ref().map_or(0, |publish| publish.id);
+        let (min_regions, deadline) = (request.min_regions, deadline_from_timeout(request.timeout_ms));
+        let queued = enqueue(&gateway, request, deadline).await;
+        let gateway = gateway.clone();
+        tokio::spawn(async move {
+            let mut response = v1::PublishAtHomeResponse::default();
+            let result = match queued {
+                Ok(Some(mut queued)) => gateway.wait_for_ack(&mut queued).await,
+                Ok(None) => Ok(Err(PublishRejection::NotLeader)),
+                Err(error) => Err(error),
+            };
+            match &result {
+                Ok(Ok(ack)) => {
+                    let frame = gateway.frame_position(ack);
+                    gateway.wait_for_regions(frame, min_regions, deadline).await;
+                    response.regions = gateway.regions_storing_frame(frame);
+                }
+                Ok(Err(_)) => {}
+                Err(error) => response.error = Some(error.clone().into()),
+            }
+            response.answer = Some(forward_result_to_wire(id, result.ok()));
+            slot.send(Ok(response));
+        });
+    }
+}
+
+/// Queues a batch that the forwarding node has validated. Returns `None` if this region cannot store it now. Does not
+/// wait for an election, because the batches of other shards are behind this one.
+async fn enqueue(gateway: &Gateway, request: v1::PublishAtHomeRequest, deadline: Instant) -> Result<Option<QueuedBatch>, ApiError> {
+    let invalid = || ApiError::new(Reason::Internal, "another region forwarded an invalid batch");
+    let publish_request = request.publish.and_then(decode_publish).ok_or_else(invalid)?;
+    let catalog = gateway.catalog().state();
+    let Some(stream) = catalog.stream(publish_request.stream) else { return Ok(None) };
+    if !gateway.is_ready()
+        || publish_request.partition.0 >= stream.settings.partitions
+        || home_route(gateway, stream.id) != HomeRoute::Local
+    {
+        return Ok(None);
+    }
+    let view = BatchView::new(&publish_request.batch).map_err(|_| invalid())?;
+    let batch_info = BatchInfo {
+        events: publish_request.event_count,
+        producer: publish_request.producer,
+        max_timestamp: Timestamp(view.max_timestamp().max(0).cast_unsigned()),
+        codec: view.codec().unwrap_or(Codec::None),
+        uncompressed_bytes: publish_request.batch.len(),
+    };
+    let needed_bytes = publish_request.batch.len() as u64 + BATCH_OVERHEAD_BYTES;
+    let permit = gateway.budgets().request_messages.acquire_with_timeout(needed_bytes, "requests").await?;
+    let batch = CheckedBatch {
+        shard: gateway.host().local_shard_id(stream.id, publish_request.partition, stream.shards),
+        publish_request,
+        batch_info,
+        started_at: Instant::now(),
+        deadline,
+        memory: BatchMemory::new(permit, BytePermit::default()),
+        min_regions: request.min_regions,
+        from_client: request.from_client,
+        // If the home has just moved again, the shard rejects the batch.
+        follows_home: false,
+    };
+    match gateway.try_enqueue(batch).await {
+        Ok(queued) => Ok(Some(queued)),
+        Err(EnqueueError::NoLeader(_)) => Ok(None),
+        Err(EnqueueError::Rejected(error)) => Err(error),
+    }
+}

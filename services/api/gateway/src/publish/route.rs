@@ -1,0 +1,61 @@
+//! Decides which region stores a batch of a home stream, and explains why none can.
+
+use meridian_types::{RegionId, StreamId};
+use meridian_wire::{ApiError, Reason};
+
+use crate::gateway::Gateway;
+
+/// Where a stream's next batch goes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum HomeRoute {
+    /// This region is the home, or the stream has none.
+    Local,
+    Remote(RegionId),
+    /// The home is moving, or must move because its region was restored or removed.
+    Paused,
+}
+
+pub(crate) fn home_route(gateway: &Gateway, stream: StreamId) -> HomeRoute {
+    let catalog = gateway.catalog().state();
+    match catalog.homes().get(stream) {
+        Some(home) if home.pending_move.is_some() || catalog.has_ended(home.origin) => HomeRoute::Paused,
+        Some(home) if home.origin != gateway.host().local_origin() => HomeRoute::Remote(home.origin.region),
+        _ => HomeRoute::Local,
+    }
+}
+
+/// Returns the names of a stream and of a region.
+fn names(gateway: &Gateway, stream: StreamId, region: RegionId) -> (String, String) {
+    let catalog = gateway.catalog().state();
+    let stream = catalog.stream(stream).map(|row| row.name.to_string()).unwrap_or_default();
+    (stream, catalog.region(region).map(|row| row.name.to_string()).unwrap_or_default())
+}
+
+/// Rewords NOT_LEADER if the cause is the stream's home rather than an election in this region.
+pub(crate) fn explain_missing_leader(gateway: &Gateway, stream: StreamId, error: ApiError) -> ApiError {
+    let message = match home_route(gateway, stream) {
+        HomeRoute::Local => return error,
+        HomeRoute::Paused => "the batch was not stored: the stream's home is moving; try again".to_owned(),
+        HomeRoute::Remote(region) => {
+            let (stream, region) = names(gateway, stream, region);
+            format!(
+                "the batch was not stored: region {region}, the home of stream {stream}, is unreachable or has no \
+                 leader for the partition. Try again; if the region is down, run `meridian region failover {region} \
+                 --to {}`",
+                gateway.local_node().region
+            )
+        }
+    };
+    ApiError { message, ..error }
+}
+
+/// The error for a transactional batch outside the home. Only the home's coordinator can end a transaction in its lanes.
+pub(crate) fn transaction_outside_home_error(gateway: &Gateway, stream: StreamId, home: RegionId) -> ApiError {
+    let (stream, region) = names(gateway, stream, home);
+    let message = format!(
+        "a transaction can write to stream {stream} only in its home region, {region}; connect the producer to that \
+         region, or move the home with `meridian stream move {stream} --to {}`",
+        gateway.local_node().region
+    );
+    ApiError::new(Reason::PlacementRefused, message).with("home", region)
+}

@@ -1,0 +1,110 @@
+//! Decides which part of a home stream's lanes a subscription may read next. Performs no I/O.
+
+use meridian_reads::lane_read::LaneBatch;
+use meridian_storage::index::TransactionStatus;
+use meridian_types::home::{Span, StreamHome};
+use meridian_types::{Cursor, Lane, Offset, Partition};
+
+use crate::late_events::is_transactional_data;
+
+/// Returns the span of `lane` that a reader at `cursor` may read, or `None` if it must first finish earlier segments of
+/// the `ordered_partitions`, or if the lane's next event is not part of the order yet.
+pub(crate) fn readable_span(
+    home: &StreamHome,
+    cursor: &Cursor,
+    lane: Lane,
+    ordered_partitions: impl IntoIterator<Item = Partition>,
+) -> Option<Span> {
+    let span = home.span_of(lane.partition, lane.origin, cursor.next(lane.origin, lane.partition))?;
+    let has_reached_span = |partition: Partition| {
+        home.unfinished_span(partition, |span| cursor.next(span.origin, partition)).segment_index >= span.segment_index
+    };
+    (span.segment_index == 0 || ordered_partitions.into_iter().all(has_reached_span)).then_some(span)
+}
+
+/// Removes the batches after `span` from a read that started in it, and returns the end offset to report.
+pub(crate) fn truncate_to_span(span: &Span, from: Offset, batches: &mut Vec<LaneBatch>, lane_end: Offset) -> Offset {
+    let starts_after_span = batches.first().is_some_and(|first| first.base_offset >= span.lane_end);
+    batches.retain(|batch| batch.base_offset < span.lane_end);
+    if starts_after_span && from < span.lane_end {
+        batches.push(LaneBatch::gap_before(span.lane_end));
+    }
+    lane_end.min(span.lane_end)
+}
+
+/// Marks the transactional batches of a lane as aborted if they are late, or will be.
+pub(crate) fn abort_late_transactions(home: &StreamHome, lane: Lane, batches: &mut [LaneBatch]) {
+    for batch in batches.iter_mut().filter(|batch| is_transactional_data(&batch.batch)) {
+        if home.span_of(lane.partition, lane.origin, batch.base_offset).is_none_or(|span| span.is_late) {
+            batch.transaction_status = TransactionStatus::Aborted;
+        }
+    }
+}
+
+/// Returns a lane in which the reader at `cursor` has received events that now come later in the order, and the offset
+/// of the first such event.
+pub(crate) fn position_past_cut(home: &StreamHome, cursor: &Cursor) -> Option<(Lane, Offset)> {
+    let prefix = home.longest_prefix(cursor);
+    // A lane that the home does not list may be that of a move which this node has not applied yet.
+    let was_home = |lane: &Lane| home.segments.iter().any(|segment| segment.origin == lane.origin);
+    cursor.lanes().filter(|(lane, _)| was_home(lane)).find_map(|(lane, next)| {
+        Some((lane, prefix.next(lane.origin, lane.partition))).filter(|(_, ordered)| *ordered < next)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::home::Move;
+    use meridian_types::{Origin, RegionId, StreamId, Timestamp};
+
+    use super::*;
+
+    const US: Origin = Origin::first(RegionId(1));
+    const EU: Origin = Origin::first(RegionId(2));
+
+    fn lane(origin: Origin, partition: u32) -> Lane {
+        Lane { stream: StreamId(1), partition: Partition(partition), origin }
+    }
+
+    fn us_cursor(offsets: [u64; 2]) -> Cursor {
+        let mut cursor = Cursor::start(StreamId(1));
+        (0..).zip(offsets).for_each(|(partition, offset)| cursor.set(US, Partition(partition), Offset(offset)));
+        cursor
+    }
+
+    /// The home moved from us to eu by force, at offset 10 of both partitions.
+    fn moved_home() -> StreamHome {
+        let mut home = StreamHome::new(US, false);
+        home.begin_move(Move { to: EU.region, is_forced: true });
+        home.finish_move(EU, &us_cursor([10, 10]), Timestamp(1));
+        home
+    }
+
+    #[test]
+    fn new_home_is_read_after_the_old_one() {
+        let readable = |offsets, lane: Lane, ordered: &[u32]| {
+            let partitions = ordered.iter().copied().map(Partition);
+            readable_span(&moved_home(), &us_cursor(offsets), lane, partitions).is_some()
+        };
+        assert!(readable([9, 0], lane(US, 0), &[0]) && !readable([9, 0], lane(EU, 0), &[0]));
+        assert!(!readable([10, 0], lane(US, 0), &[0]) && readable([10, 0], lane(EU, 0), &[0]));
+        // Keys can move between the partitions.
+        assert!(!readable([10, 0], lane(EU, 0), &[0, 1]) && readable([10, 10], lane(EU, 0), &[0, 1]));
+        // A queue needs no order, but still waits for the events past the cut.
+        assert!(readable([0, 0], lane(EU, 0), &[]) && !readable([10, 0], lane(US, 0), &[]));
+    }
+
+    #[test]
+    fn gap_ends_with_its_span() {
+        let span = moved_home().span_at(Partition(0), Offset(4));
+        let mut batches = vec![LaneBatch::gap_before(Offset(12))];
+        assert_eq!(truncate_to_span(&span, Offset(4), &mut batches, Offset(15)), Offset(10));
+        assert_eq!(batches, [LaneBatch::gap_before(Offset(10))]);
+    }
+
+    #[test]
+    fn finds_a_reader_past_the_cut() {
+        assert_eq!(position_past_cut(&moved_home(), &us_cursor([10, 3])), None);
+        assert_eq!(position_past_cut(&moved_home(), &us_cursor([3, 12])), Some((lane(US, 1), Offset(10))));
+    }
+}

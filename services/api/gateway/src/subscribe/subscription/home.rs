@@ -1,0 +1,122 @@
+//! Applies the order of a home stream to a subscription's reads.
+
+use std::sync::Arc;
+
+use meridian_reads::lane_read::LaneBatch;
+use meridian_types::home::{Span, StreamHome};
+use meridian_types::{Cursor, Lane, Offset, Partition};
+use meridian_wire::{ApiError, Reason};
+
+use super::Subscription;
+use crate::late_events::mark_late;
+use crate::subscribe::home_order::{abort_late_transactions, position_past_cut, readable_span, truncate_to_span};
+
+/// A subscription's view of a home stream.
+pub(super) struct HomeState {
+    pub home: Arc<StreamHome>,
+    /// Whether each partition is delivered in its order. A work queue orders the events itself.
+    pub is_ordered: bool,
+    /// Whether partitions were added, so that a key's events can be in several of them.
+    pub has_grown: bool,
+    /// The number of segments that the reader is known to have finished in all of its partitions.
+    pub finished_segments: usize,
+}
+
+impl Subscription {
+    /// Follows a move of the home.
+    ///
+    /// # Errors
+    /// BAD_CURSOR if the reader has read past a forced cut.
+    pub(super) fn refresh_home(&mut self) -> Result<(), ApiError> {
+        let Some(state) = &mut self.home_state else { return Ok(()) };
+        let catalog = self.gateway.catalog().state();
+        let (Some(home), Some(row)) = (catalog.homes().get(self.stream), catalog.stream(self.stream)) else { return Ok(()) };
+        state.has_grown = !row.past_partition_counts.is_empty();
+        if home.term != state.home.term {
+            state.home = home.clone();
+            self.update_lanes(row);
+            self.plan.resume_paused_lanes();
+            return self.check_not_past_cut();
+        }
+        Ok(())
+    }
+
+    /// Moves a start position that was computed for each lane separately to a point in the stream's order.
+    pub(super) fn align_with_home(&self, cursor: Cursor) -> Cursor {
+        match &self.home_state {
+            Some(state) if state.is_ordered => state.home.longest_prefix(&cursor),
+            _ => cursor,
+        }
+    }
+
+    /// Fails if the reader has received events that a forced move has since put later in the order. A group member
+    /// continues instead, because it cannot choose its position. It still receives every event once.
+    pub(super) fn check_not_past_cut(&self) -> Result<(), ApiError> {
+        let Some(HomeState { home, is_ordered: true, .. }) = &self.home_state else { return Ok(()) };
+        let Some((lane, cut)) = position_past_cut(home, self.plan.cursor()) else { return Ok(()) };
+        let (stream, partition) = (&self.stream_row.name, lane.partition);
+        let region = self.gateway.catalog().state().origin_name(lane.origin);
+        if self.partition_count_at_assignment > 0 {
+            tracing::warn!(%stream, %partition, region, %cut, "a consumer group read past a forced move of the stream's home, so it received some events earlier than other readers do");
+            return Ok(());
+        }
+        let cursor = home.longest_prefix(self.plan.cursor());
+        let message = format!(
+            "this reader is past a forced move of the home of stream {stream}: it received events of region {region} \
+             from offset {cut} of partition {partition}, which other readers receive later, marked as late. To continue \
+             in the same order as they do, resume from cursor {cursor}"
+        );
+        Err(ApiError::new(Reason::BadCursor, message).with("cursor", cursor))
+    }
+
+    /// Whether a lane must wait for an earlier segment, or for a move that adds its events to the order.
+    pub(super) fn waits_for_home_order(&mut self, lane: Lane) -> bool {
+        self.home_state.is_some() && self.readable_span(lane).is_none()
+    }
+
+    fn readable_span(&mut self, lane: Lane) -> Option<Span> {
+        let state = self.home_state.as_mut()?;
+        let own_partition = state.is_ordered.then_some(lane.partition);
+        let span = readable_span(&state.home, self.plan.cursor(), lane, own_partition)?;
+        if state.is_ordered && state.has_grown && span.segment_index > state.finished_segments {
+            readable_span(&state.home, self.plan.cursor(), lane, self.plan.partitions(lane.origin).map(Partition))?;
+            state.finished_segments = span.segment_index;
+        }
+        Some(span)
+    }
+
+    /// Limits the batches of a read to the span that the reader may read, and prepares late events. Returns the end
+    /// offset to report, or `None` if the lane must now wait.
+    ///
+    /// # Errors
+    /// Same as [`Subscription::refresh_home`].
+    pub(super) async fn restrict_to_home_order(
+        &mut self,
+        lane: Lane,
+        batches: &mut Vec<LaneBatch>,
+        end: Offset,
+    ) -> Result<Option<Offset>, ApiError> {
+        // The home may have moved during the read.
+        self.refresh_home()?;
+        let Some(home) = self.home_state.as_ref().map(|state| state.home.clone()) else { return Ok(Some(end)) };
+        let Some(span) = self.readable_span(lane) else { return Ok(None) };
+        let end = truncate_to_span(&span, self.plan.cursor().next(lane.origin, lane.partition), batches, end);
+        if span.is_late {
+            abort_late_transactions(&home, lane, batches);
+            for batch in batches {
+                batch.batch = mark_late(&self.gateway, lane.origin, std::mem::take(&mut batch.batch)).await;
+            }
+        }
+        Ok(Some(end))
+    }
+
+    /// Lets the next segment's lanes continue if a read has finished the span of `lane`.
+    pub(super) fn advance_home_order(&mut self, lane: Lane, from: Offset) {
+        let Some(state) = &self.home_state else { return };
+        let next = self.plan.cursor().next(lane.origin, lane.partition);
+        if state.home.span_of(lane.partition, lane.origin, from).is_some_and(|span| next >= span.lane_end) {
+            self.plan.resume_paused_lanes();
+            self.plan.requeue(lane);
+        }
+    }
+}

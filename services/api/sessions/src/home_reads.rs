@@ -1,0 +1,181 @@
+//! Serves reads of a home stream's view from the stored lanes, and passes other reads through.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use meridian_batch::{BatchView, stamped, without_events};
+use meridian_gateway::Gateway;
+use meridian_gateway::late_events::{is_transactional_data, mark_late};
+use meridian_reads::lane_read::damaged_batch_error;
+use meridian_types::home::{Span, StreamHome};
+use meridian_types::settings::CleanupPolicy;
+use meridian_types::{Lane, Offset, Partition, StreamId, Timestamp};
+use meridian_wire::{ApiError, Reason};
+
+use crate::home_view::{Bounds, check_term, earliest_offset, stored_lanes, view_bounds};
+use crate::read::{FetchedLane, LaneExtent, LaneFetch};
+use crate::session::ProtocolSession;
+
+/// How the results of the reads of stored lanes make up the result of one requested read.
+enum ReadPlan {
+    /// One read, whose result needs no change.
+    Direct,
+    /// A read of the span, followed by one of the bounds of each stored lane.
+    View(Arc<StreamHome>, Span),
+    Rejected(ApiError),
+}
+
+impl ProtocolSession {
+    /// Returns the home of the stream if `lane` is a view.
+    pub(crate) fn home_of_view(&self, lane: Lane) -> Result<Option<Arc<StreamHome>>, ApiError> {
+        if !StreamHome::is_view_origin(lane.origin) {
+            return Ok(None);
+        }
+        let catalog = self.0.read_call.gateway().catalog().state();
+        let deleted_error = || ApiError::new(Reason::StreamNotFound, format!("stream {} was deleted", lane.stream));
+        let home = catalog.homes().get(lane.stream).ok_or_else(deleted_error)?;
+        check_term(home, lane).map(|()| Some(home.clone()))
+    }
+
+    /// Reads lanes or views without waiting for new events, and returns one result for each. A result has no batches if
+    /// there are no new events, the node lacks memory, or the session has greatly exceeded a quota.
+    pub async fn read(&self, fetches: &[LaneFetch]) -> Vec<Result<FetchedLane, ApiError>> {
+        if !fetches.iter().any(|fetch| StreamHome::is_view_origin(fetch.lane.origin)) {
+            return self.read_stored_lanes(fetches).await;
+        }
+        let mut stored_fetches = Vec::with_capacity(fetches.len());
+        let plans: Vec<ReadPlan> = fetches.iter().map(|fetch| self.plan_read(*fetch, &mut stored_fetches)).collect();
+        let mut stored_results = Box::pin(self.read_stored_lanes(&stored_fetches)).await.into_iter();
+        let mut results = Vec::with_capacity(fetches.len());
+        for (fetch, plan) in fetches.iter().zip(plans) {
+            let result = match plan {
+                ReadPlan::Direct => stored_results.next(),
+                ReadPlan::Rejected(error) => Some(Err(error)),
+                ReadPlan::View(home, span) => {
+                    let reads: Vec<_> = stored_results.by_ref().take(1 + home.origins().len()).collect();
+                    let gateway = self.0.read_call.gateway();
+                    Some(Box::pin(combine_reads(gateway, fetch, &home, span, reads)).await)
+                }
+            };
+            // The home may have moved during the read, and cut off the events that were read.
+            results.extend(result.map(|result| self.home_of_view(fetch.lane).and(result)));
+        }
+        results
+    }
+
+    fn plan_read(&self, fetch: LaneFetch, stored_fetches: &mut Vec<LaneFetch>) -> ReadPlan {
+        let home = match self.home_of_view(fetch.lane) {
+            Ok(Some(home)) if !home.segments.is_empty() => home,
+            Ok(home) => {
+                let origin = home.map_or(fetch.lane.origin, |home| home.origin);
+                stored_fetches.push(LaneFetch { lane: Lane { origin, ..fetch.lane }, ..fetch });
+                return ReadPlan::Direct;
+            }
+            Err(error) => return ReadPlan::Rejected(error),
+        };
+        let span = home.span_at(fetch.lane.partition, fetch.from_offset);
+        stored_fetches.push(LaneFetch {
+            lane: Lane { origin: span.origin, ..fetch.lane },
+            from_offset: span.lane_offset(fetch.from_offset),
+            read_committed: fetch.read_committed && !span.is_late,
+            ..fetch
+        });
+        let bounds_fetch = |lane| LaneFetch { lane, from_offset: Offset(u64::MAX), max_bytes: 0, read_committed: false };
+        stored_fetches.extend(stored_lanes(&home, fetch.lane).map(bounds_fetch));
+        ReadPlan::View(home, span)
+    }
+
+    /// Waits until one of these lanes or views has new events since this session last read it. May return spuriously.
+    pub async fn wait_for_events(&self, lanes: &[Lane]) {
+        let mut stored = Vec::with_capacity(lanes.len());
+        for lane in lanes {
+            match self.home_of_view(*lane) {
+                Ok(Some(home)) => stored.extend(stored_lanes(&home, *lane)),
+                Ok(None) => stored.push(*lane),
+                Err(_) => return,
+            }
+        }
+        self.wait_for_stored_lanes(&stored).await;
+    }
+
+    /// Like [`ProtocolSession::stored_extents`], but returns the views of a home stream instead of its lanes.
+    ///
+    /// # Errors
+    /// STREAM_NOT_FOUND, PERMISSION_DENIED, NOT_READY, NOT_LEADER, DAMAGED.
+    pub async fn extents(&self, stream: StreamId, since: Option<Timestamp>) -> Result<Vec<LaneExtent>, ApiError> {
+        let extents = self.stored_extents(stream, since).await?;
+        let catalog = self.0.read_call.gateway().catalog().state();
+        let Some(home) = catalog.homes().get(stream) else { return Ok(extents) };
+        let origins = home.origins();
+        let mut by_partition: BTreeMap<Partition, Vec<LaneExtent>> = BTreeMap::new();
+        for extent in extents.into_iter().filter(|extent| origins.contains(&extent.lane.origin)) {
+            by_partition.entry(extent.lane.partition).or_default().push(extent);
+        }
+        let reachable = by_partition.into_iter().filter(|(_, lanes)| lanes.len() == origins.len());
+        let to_view = |(partition, lanes): (Partition, Vec<LaneExtent>)| {
+            let lane = Lane { stream, partition, origin: home.view_origin() };
+            let bounds = lanes.iter().map(|stored| {
+                (stored.lane.origin, Bounds { start: stored.start_offset, stable: stored.stable_offset, end: stored.end_offset })
+            });
+            let Bounds { start, stable, end } = view_bounds(home, lane, &bounds.collect());
+            let offset_at_time = earliest_offset(home, lanes.iter().map(|stored| (stored.lane, stored.offset_at_time)));
+            LaneExtent {
+                lane,
+                start_offset: start,
+                end_offset: end,
+                stable_offset: stable,
+                offset_at_time: offset_at_time.filter(|offset| *offset < end),
+                retained_bytes: lanes.iter().map(|stored| stored.retained_bytes).sum(),
+            }
+        };
+        Ok(reachable.map(to_view).collect())
+    }
+}
+
+/// Converts the reads of a [`ReadPlan::View`] to stream offsets.
+async fn combine_reads(
+    gateway: &Gateway,
+    fetch: &LaneFetch,
+    home: &StreamHome,
+    span: Span,
+    reads: Vec<Result<FetchedLane, ApiError>>,
+) -> Result<FetchedLane, ApiError> {
+    let mut reads = reads.into_iter().collect::<Result<Vec<_>, _>>()?;
+    let mut read = reads.remove(0);
+    let lane_bounds = reads.iter().map(|lane| Bounds { start: lane.start_offset, stable: lane.stable_offset, end: lane.end_offset });
+    let bounds = view_bounds(home, fetch.lane, &home.origins().into_iter().zip(lane_bounds).collect());
+    let (lane, lane_from) = (Lane { origin: span.origin, ..fetch.lane }, span.lane_offset(fetch.from_offset));
+    read.start_offset = match read.start_offset > lane_from {
+        true => span.stream_offset(read.start_offset).max(bounds.start),
+        false => bounds.start.min(fetch.from_offset),
+    };
+    let hides_events = span.is_late && is_compacted(gateway, lane.stream);
+    let (stored_aborted, mut read_end) = (std::mem::take(&mut read.aborted_offsets), Offset::ZERO);
+    for mut batch in std::mem::take(&mut read.batches) {
+        let damaged_error = |error| damaged_batch_error(lane, lane_from, &error);
+        let view = BatchView::new(&batch).map_err(damaged_error)?;
+        let (base_offset, epoch) = (view.base_offset(), view.partition_leader_epoch());
+        if base_offset >= span.lane_end {
+            break;
+        }
+        let stream_offset = span.stream_offset(base_offset);
+        read_end = stream_offset.plus(u64::from(view.last_offset_delta().unsigned_abs()) + 1);
+        if hides_events && !view.is_control() {
+            batch = without_events(&batch).map_err(damaged_error)?;
+        } else if stored_aborted.contains(&base_offset) || (span.is_late && is_transactional_data(&batch)) {
+            read.aborted_offsets.push(stream_offset);
+        } else if span.is_late {
+            batch = mark_late(gateway, span.origin, batch).await;
+        }
+        read.batches.push(if stream_offset == base_offset { batch } else { stamped(batch, stream_offset, epoch) });
+    }
+    read.end_offset = bounds.end.max(read_end);
+    read.stable_offset = if fetch.read_committed { bounds.stable.max(read_end) } else { bounds.stable };
+    Ok(read)
+}
+
+/// Whether readers keep the last value of each key, which a late event would overwrite.
+fn is_compacted(gateway: &Gateway, stream: StreamId) -> bool {
+    let catalog = gateway.catalog().state();
+    catalog.stream(stream).is_some_and(|row| CleanupPolicy::effective(&row.settings.labels, false).compact)
+}

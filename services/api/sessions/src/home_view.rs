@@ -1,0 +1,100 @@
+//! Presents each partition of a home stream as one lane, the *view*, whose offsets are stream offsets. Performs no I/O.
+
+use std::collections::BTreeMap;
+
+use meridian_types::home::{Span, StreamHome};
+use meridian_types::{Lane, Offset, Origin};
+use meridian_wire::{ApiError, Reason};
+
+/// A lane's start offset, last stable offset and end offset.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Bounds {
+    pub start: Offset,
+    pub stable: Offset,
+    pub end: Offset,
+}
+
+/// Checks that a request for a view was made in the current term. An earlier term's offsets may mean other events.
+///
+/// # Errors
+/// NOT_LEADER, which makes the client refresh its metadata and validate its position.
+pub(crate) fn check_term(home: &StreamHome, view: Lane) -> Result<(), ApiError> {
+    if view.origin == home.view_origin() {
+        return Ok(());
+    }
+    Err(ApiError::new(Reason::NotLeader, "the stream's home has just moved; try again"))
+}
+
+/// Iterates over the stored lanes behind a view.
+pub(crate) fn stored_lanes(home: &StreamHome, view: Lane) -> impl Iterator<Item = Lane> + use<> {
+    home.origins().into_iter().map(move |origin| Lane { origin, ..view })
+}
+
+/// Combines the bounds of the stored lanes. The view ends where this region lacks the rest of a span.
+pub(crate) fn view_bounds(home: &StreamHome, view: Lane, lanes: &BTreeMap<Origin, Bounds>) -> Bounds {
+    let offset_of = |bound: fn(&Span, Bounds) -> Offset| {
+        let lane_bounds = |span: &Span| lanes.get(&span.origin).copied().unwrap_or_default();
+        home.first_unread_offset(view.partition, |span| bound(span, lane_bounds(span)))
+    };
+    let end = offset_of(|_, lane| lane.end);
+    let start = offset_of(|_, lane| lane.start).min(end);
+    // Late transactions count as aborted, so they block nothing.
+    let stable = offset_of(|span, lane| if span.is_late { lane.end } else { lane.stable });
+    Bounds { start, stable: stable.clamp(start, end), end }
+}
+
+/// Returns the lowest stream offset among positions in the stored lanes.
+pub(crate) fn earliest_offset(
+    home: &StreamHome,
+    positions: impl IntoIterator<Item = (Lane, Option<Offset>)>,
+) -> Option<Offset> {
+    let to_stream_offset = |(lane, offset): (Lane, Option<Offset>)| home.stream_offset(lane.partition, lane.origin, offset?);
+    positions.into_iter().filter_map(to_stream_offset).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_types::home::Move;
+    use meridian_types::{Cursor, Partition, RegionId, StreamId, Timestamp};
+
+    use super::*;
+
+    const US: Origin = Origin::first(RegionId(1));
+    const EU: Origin = Origin::first(RegionId(2));
+
+    /// The order is us 0..10, eu 0..5, the late us 10..13, and then eu from 5 on.
+    fn bounds(us: [u64; 3], eu: [u64; 3]) -> [u64; 3] {
+        let mut home = StreamHome::new(US, false);
+        for (is_forced, us_end, eu_end) in [(true, 10, 0), (false, 13, 5)] {
+            let mut ends = Cursor::start(StreamId(1));
+            ends.set(US, Partition(0), Offset(us_end));
+            ends.set(EU, Partition(0), Offset(eu_end));
+            home.begin_move(Move { to: EU.region, is_forced });
+            home.finish_move(EU, &ends, Timestamp(1));
+        }
+        let to_bounds = |[start, stable, end]: [u64; 3]| Bounds { start: Offset(start), stable: Offset(stable), end: Offset(end) };
+        let view = Lane { stream: StreamId(1), partition: Partition(0), origin: home.view_origin() };
+        let Bounds { start, stable, end } = view_bounds(&home, view, &[(US, to_bounds(us)), (EU, to_bounds(eu))].into());
+        [start.0, stable.0, end.0]
+    }
+
+    #[test]
+    fn view_ends_at_the_first_event_that_is_not_mirrored() {
+        assert_eq!(bounds([0, 13, 13], [0, 9, 9]), [0, 22, 22]);
+        assert_eq!(bounds([0, 7, 7], [0, 9, 9]), [0, 7, 7]);
+        assert_eq!(bounds([0, 10, 10], [0, 9, 9]), [0, 15, 15]);
+    }
+
+    #[test]
+    fn only_transactions_that_are_not_late_block_readers() {
+        assert_eq!(bounds([0, 11, 13], [0, 7, 9]), [0, 20, 22]);
+        assert_eq!(bounds([0, 4, 13], [0, 9, 9]), [0, 4, 22]);
+    }
+
+    #[test]
+    fn view_starts_at_the_first_retained_event() {
+        // Retention has deleted the late events, but not the younger ones before them.
+        assert_eq!(bounds([13, 13, 13], [2, 9, 9]), [12, 22, 22]);
+        assert_eq!(bounds([13, 13, 13], [9, 9, 9]), [22, 22, 22]);
+    }
+}

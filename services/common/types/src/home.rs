@@ -1,0 +1,355 @@
+//! The order of a home stream (docs/internals/home-streams.md).
+//!
+//! Each region that has been the home wrote to its own lanes. A partition's events are the *segments* of those lanes in
+//! the order in which the catalog recorded them, followed by the rest of the current home's lane. An event's *stream
+//! offset* is the number of events before it in that order. Segments are only ever appended, and those of one lane
+//! cover it without gaps.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::{Cursor, Incarnation, Offset, Origin, Partition, RegionId, Timestamp};
+
+/// The header that marks a late event. Its value is the name of the region that stored the event.
+pub const LATE_HEADER: &str = "meridian-late";
+
+/// The end of the current home's span, which is still growing.
+const OPEN_END: Offset = Offset(u64::MAX);
+/// The region in [`StreamHome::view_origin`]. No cluster has this many regions.
+const VIEW_REGION: RegionId = RegionId(u16::MAX);
+
+/// The current home of a stream, and the segments of its earlier homes.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StreamHome {
+    /// The origin that appends the stream's new events.
+    pub origin: Origin,
+    /// Starts at 1, and increases with each finished move.
+    pub term: u16,
+    /// Increases when a move begins or ends.
+    pub revision: u64,
+    /// Whether the home moves by itself when a majority no longer reaches it.
+    pub automatic_failover: bool,
+    /// The move in progress, during which no region accepts events.
+    pub pending_move: Option<Move>,
+    /// The finished segments, in order.
+    pub segments: Vec<Segment>,
+}
+
+/// A move of the home. A move to the current home only appends late events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Move {
+    /// The new home.
+    pub to: RegionId,
+    /// Whether the move does not wait for the old home.
+    pub is_forced: bool,
+}
+
+/// How a segment ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SegmentKind {
+    /// The home stopped writing, and the next home had all its events.
+    Planned,
+    /// The home was replaced by force, so its lanes may continue past the segment.
+    Forced,
+    /// The events are the continuation of a replaced home's lanes.
+    Late,
+}
+
+/// A range of one origin's lanes. It starts where that origin's previous segment ends.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Segment {
+    /// The origin that wrote the events.
+    pub origin: Origin,
+    /// The term that ended with this segment.
+    pub term: u16,
+    /// How the segment ended.
+    pub kind: SegmentKind,
+    /// The lane offset at which the segment ends, by partition. Omitted partitions end at 0.
+    pub ends: Vec<Offset>,
+    /// When the segment ended, by the proposer's clock. Informational only.
+    pub ended_at: Timestamp,
+}
+
+impl Segment {
+    fn end(&self, partition: Partition) -> Offset {
+        self.ends.get(partition.0 as usize).copied().unwrap_or_default()
+    }
+}
+
+/// One partition's part of a segment, or of the current home's lane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Span {
+    /// The segment's index. For the current home, the number of segments.
+    pub segment_index: usize,
+    /// The origin of the lane.
+    pub origin: Origin,
+    /// The first lane offset.
+    pub lane_start: Offset,
+    /// The lane offset after the last one. `u64::MAX` for the current home.
+    pub lane_end: Offset,
+    /// The stream offset of `lane_start`.
+    pub stream_start: Offset,
+    /// Whether the events are late.
+    pub is_late: bool,
+}
+
+impl Span {
+    /// Converts a lane offset to a stream offset. An offset outside the span maps to the span's nearer end.
+    pub fn stream_offset(&self, lane_offset: Offset) -> Offset {
+        let distance = lane_offset.clamp(self.lane_start, self.lane_end).0 - self.lane_start.0;
+        Offset(self.stream_start.0.saturating_add(distance))
+    }
+
+    /// Converts a stream offset to a lane offset. An offset outside the span maps to the span's nearer end.
+    pub fn lane_offset(&self, stream_offset: Offset) -> Offset {
+        let distance = stream_offset.0.saturating_sub(self.stream_start.0);
+        Offset(self.lane_start.0.saturating_add(distance)).min(self.lane_end)
+    }
+}
+
+impl StreamHome {
+    /// Creates the home of a new stream.
+    pub const fn new(origin: Origin, automatic_failover: bool) -> Self {
+        Self { origin, term: 1, revision: 0, automatic_failover, pending_move: None, segments: Vec::new() }
+    }
+
+    /// Returns the placeholder origin of lanes that are addressed by stream offset. Its incarnation is the term, so
+    /// that a request from an earlier term can be recognised.
+    pub const fn view_origin(&self) -> Origin {
+        Origin { region: VIEW_REGION, incarnation: Incarnation(self.term) }
+    }
+
+    /// Whether `origin` is the [`StreamHome::view_origin`] of any term.
+    pub fn is_view_origin(origin: Origin) -> bool {
+        origin.region == VIEW_REGION
+    }
+
+    /// Whether `origin` may append events now.
+    pub fn accepts_events_from(&self, origin: Origin) -> bool {
+        self.origin == origin && self.pending_move.is_none()
+    }
+
+    /// Returns the origins whose lanes are part of the order.
+    pub fn origins(&self) -> BTreeSet<Origin> {
+        self.segments.iter().map(|segment| segment.origin).chain([self.origin]).collect()
+    }
+
+    /// Whether the last move to another origin was forced.
+    pub fn was_moved_by_force(&self) -> bool {
+        let is_earlier_home = |segment: &&Segment| segment.kind != SegmentKind::Late && segment.origin != self.origin;
+        self.segments.iter().rfind(is_earlier_home).is_some_and(|segment| segment.kind == SegmentKind::Forced)
+    }
+
+    /// Iterates over a partition's spans in order, including empty ones. The last span is the current home's.
+    pub fn spans(&self, partition: Partition) -> impl Iterator<Item = Span> {
+        let finished = self.segments.iter().map(move |segment| {
+            (segment.origin, segment.end(partition), segment.kind == SegmentKind::Late)
+        });
+        let (mut lane_ends, mut next_stream_start) = (BTreeMap::new(), Offset::ZERO);
+        finished.chain([(self.origin, OPEN_END, false)]).enumerate().map(
+            move |(segment_index, (origin, lane_end, is_late))| {
+                let lane_start = lane_ends.get(&origin).copied().unwrap_or_default();
+                let lane_end = lane_end.max(lane_start);
+                let stream_start = next_stream_start;
+                let span = Span { segment_index, origin, lane_start, lane_end, stream_start, is_late };
+                if lane_end != OPEN_END {
+                    lane_ends.insert(origin, lane_end);
+                    next_stream_start = span.stream_offset(lane_end);
+                }
+                span
+            },
+        )
+    }
+
+    fn first_span_or_last(&self, partition: Partition, is_match: impl Fn(&Span) -> bool) -> Span {
+        let mut spans = self.spans(partition);
+        spans.find(|span| span.lane_end == OPEN_END || is_match(span)).expect("the last span is open")
+    }
+
+    /// Returns the span that contains a stream offset.
+    pub fn span_at(&self, partition: Partition, stream_offset: Offset) -> Span {
+        self.first_span_or_last(partition, |span| stream_offset < span.stream_offset(span.lane_end))
+    }
+
+    /// Returns the span that contains an event of a lane, or `None` if the event is not part of the order yet.
+    pub fn span_of(&self, partition: Partition, origin: Origin, lane_offset: Offset) -> Option<Span> {
+        self.spans(partition).find(|span| span.origin == origin && lane_offset < span.lane_end)
+    }
+
+    /// Returns an event's stream offset, or `None` if the event is not part of the order yet.
+    pub fn stream_offset(&self, partition: Partition, origin: Origin, lane_offset: Offset) -> Option<Offset> {
+        self.span_of(partition, origin, lane_offset).map(|span| span.stream_offset(lane_offset))
+    }
+
+    /// Returns the first span that a reader has not finished. `position` gives the reader's next offset in a span's
+    /// lane.
+    pub fn unfinished_span(&self, partition: Partition, position: impl Fn(&Span) -> Offset) -> Span {
+        self.first_span_or_last(partition, |span| span.lane_start < span.lane_end && position(span) < span.lane_end)
+    }
+
+    /// Returns the stream offset of the first event that lies at or after `position` in its lane.
+    pub fn first_unread_offset(&self, partition: Partition, position: impl Fn(&Span) -> Offset) -> Offset {
+        let span = self.unfinished_span(partition, &position);
+        span.stream_offset(position(&span))
+    }
+
+    /// Returns the next offset in each lane for a reader that is at a stream offset.
+    pub fn lane_positions(&self, partition: Partition, stream_offset: Offset) -> BTreeMap<Origin, Offset> {
+        let mut positions = BTreeMap::new();
+        for span in self.spans(partition) {
+            let position = positions.entry(span.origin).or_default();
+            if span.stream_start <= stream_offset {
+                *position = span.lane_offset(stream_offset);
+            }
+        }
+        positions
+    }
+
+    /// Moves `cursor` back in every lane in which it is ahead of the order, so that it covers a prefix of each
+    /// partition and no other events.
+    #[must_use]
+    pub fn longest_prefix(&self, cursor: &Cursor) -> Cursor {
+        let mut prefix = Cursor::start(cursor.stream);
+        for partition in cursor.lanes().map(|(lane, _)| lane.partition).collect::<BTreeSet<_>>() {
+            let stream_offset = self.first_unread_offset(partition, |span| cursor.next(span.origin, partition));
+            for (origin, position) in self.lane_positions(partition, stream_offset) {
+                prefix.set(origin, partition, position);
+            }
+        }
+        prefix
+    }
+
+    /// Returns the stream offset at which the home of `term` was replaced, or `None` if the term has not ended.
+    pub fn end_of_term(&self, partition: Partition, term: u16) -> Option<Offset> {
+        let index = self.segments.iter().position(|segment| segment.term == term)?;
+        self.spans(partition).nth(index).map(|span| span.stream_offset(span.lane_end))
+    }
+
+    /// Returns the offset up to which the finished segments cover a lane.
+    pub fn ordered_end(&self, partition: Partition, origin: Origin) -> Offset {
+        let last_segment = self.segments.iter().rfind(|segment| segment.origin == origin);
+        last_segment.map_or(Offset::ZERO, |segment| segment.end(partition))
+    }
+
+    /// Returns the number of offsets in each segment.
+    pub fn segment_lengths(&self) -> impl Iterator<Item = u64> {
+        let mut totals: BTreeMap<Origin, u64> = BTreeMap::new();
+        self.segments.iter().map(move |segment| {
+            let total = segment.ends.iter().map(|end| end.0).sum();
+            total - totals.insert(segment.origin, total).unwrap_or(0)
+        })
+    }
+
+    /// Starts a move, or replaces the one in progress.
+    pub fn begin_move(&mut self, pending_move: Move) {
+        self.pending_move = Some(pending_move);
+        self.revision += 1;
+    }
+
+    /// Abandons the move in progress, so that the current home continues.
+    pub fn cancel_move(&mut self) {
+        self.pending_move = None;
+        self.revision += 1;
+    }
+
+    /// Finishes the move in progress. The old home's segment ends at its lanes' offsets in `ends`. Where `ends` is past
+    /// the segments of another origin, that origin's events follow as a late segment.
+    pub fn finish_move(&mut self, new_home: Origin, ends: &Cursor, now: Timestamp) {
+        let Some(pending_move) = self.pending_move.take() else { return };
+        let kind = if pending_move.is_forced { SegmentKind::Forced } else { SegmentKind::Planned };
+        self.append_segment(self.origin, kind, ends, now);
+        let has_late_events = |(lane, end): &(crate::Lane, Offset)| *end > self.ordered_end(lane.partition, lane.origin);
+        let late_origins: BTreeSet<Origin> = ends.lanes().filter(has_late_events).map(|(lane, _)| lane.origin).collect();
+        for origin in late_origins {
+            self.append_segment(origin, SegmentKind::Late, ends, now);
+        }
+        self.origin = new_home;
+        self.term += 1;
+        self.revision += 1;
+    }
+
+    fn append_segment(&mut self, origin: Origin, kind: SegmentKind, cursor: &Cursor, ended_at: Timestamp) {
+        let previous = self.segments.iter().rfind(|segment| segment.origin == origin);
+        let mut ends = previous.map(|segment| segment.ends.clone()).unwrap_or_default();
+        for (lane, end) in cursor.lanes().filter(|(lane, _)| lane.origin == origin) {
+            let index = lane.partition.0 as usize;
+            ends.resize(ends.len().max(index + 1), Offset::ZERO);
+            ends[index] = ends[index].max(end);
+        }
+        self.segments.push(Segment { origin, term: self.term, kind, ends, ended_at });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::StreamId;
+
+    const US: Origin = Origin::first(RegionId(1));
+    const EU: Origin = Origin::first(RegionId(2));
+    const P0: Partition = Partition(0);
+
+    fn cursor(us: u64, eu: u64) -> Cursor {
+        let mut cursor = Cursor::start(StreamId(1));
+        cursor.set(US, P0, Offset(us));
+        cursor.set(EU, P0, Offset(eu));
+        cursor
+    }
+
+    fn move_home(home: &mut StreamHome, to: Origin, is_forced: bool, ends: &Cursor) {
+        home.begin_move(Move { to: to.region, is_forced });
+        assert!(!home.accepts_events_from(US) && !home.accepts_events_from(EU));
+        home.finish_move(to, ends, Timestamp(1));
+    }
+
+    /// The order is us 0..10, eu 0..5, the late us 10..13, and then us from 13 on.
+    fn home_after_failback() -> StreamHome {
+        let mut home = StreamHome::new(US, false);
+        move_home(&mut home, EU, true, &cursor(10, 0));
+        assert_eq!(home.stream_offset(P0, US, Offset(10)), None);
+        assert!(home.was_moved_by_force());
+        move_home(&mut home, US, false, &cursor(13, 5));
+        home
+    }
+
+    #[test]
+    fn stream_offsets_count_the_events_of_earlier_segments() {
+        let home = home_after_failback();
+        let order = (0..10).map(|offset| (US, offset)).chain((0..5).map(|offset| (EU, offset)));
+        for (stream_offset, (origin, offset)) in (0..).map(Offset).zip(order.chain((10..20).map(|offset| (US, offset)))) {
+            let span = home.span_at(P0, stream_offset);
+            assert_eq!((span.origin, span.lane_offset(stream_offset)), (origin, Offset(offset)));
+            assert_eq!(span.is_late, (15..18).contains(&stream_offset.0));
+            assert_eq!(home.stream_offset(P0, origin, Offset(offset)), Some(stream_offset));
+            let positions = home.lane_positions(P0, stream_offset);
+            assert_eq!(positions.values().map(|position| position.0).sum::<u64>(), stream_offset.0);
+            assert_eq!(home.first_unread_offset(P0, |span| positions[&span.origin]), stream_offset);
+        }
+        assert_eq!([1, 2, 3].map(|term| home.end_of_term(P0, term)), [Some(Offset(10)), Some(Offset(15)), None]);
+        assert_eq!(home.segment_lengths().collect::<Vec<_>>(), [10, 5, 3]);
+        assert!(!home.was_moved_by_force());
+    }
+
+    #[test]
+    fn cursor_past_a_cut_is_moved_back_to_the_cut() {
+        let home = home_after_failback();
+        assert_eq!(home.longest_prefix(&cursor(12, 0)), cursor(10, 0));
+        assert_eq!(home.longest_prefix(&cursor(4, 5)), cursor(4, 0));
+        for prefix in [cursor(0, 0), cursor(10, 3), cursor(12, 5), cursor(99, 5)] {
+            assert_eq!(home.longest_prefix(&prefix), prefix);
+        }
+    }
+
+    #[test]
+    fn added_partition_starts_at_the_current_home() {
+        let span = home_after_failback().span_at(Partition(7), Offset::ZERO);
+        assert_eq!((span.origin, span.lane_start, span.stream_start), (US, Offset::ZERO, Offset::ZERO));
+    }
+
+    #[test]
+    fn segment_never_ends_before_its_start() {
+        let mut home = home_after_failback();
+        move_home(&mut home, EU, true, &cursor(2, 0));
+        assert_eq!(home.segment_lengths().collect::<Vec<_>>(), [10, 5, 3, 0]);
+        assert_eq!(home.span_at(P0, Offset(18)).lane_offset(Offset(18)), Offset(5));
+    }
+}

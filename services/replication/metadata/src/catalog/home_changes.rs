@@ -1,0 +1,198 @@
+//! Validates and applies the commands for home streams.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use meridian_types::home::{Move, StreamHome};
+use meridian_types::limits::PARTITIONS;
+use meridian_types::{RegionId, ShardNo, StreamId, TenantId, Timestamp, listed};
+use meridian_wire::v1;
+use meridian_wire::v1::catalog_home_change::Change as HomeChange;
+
+use super::error::{CatalogError, CatalogErrorCode as Code, catalog_error, malformed_error};
+use super::fields::{parse_cursor, to_u16};
+use super::region_state::RegionState;
+use super::reply::{Outcome, Reply};
+use super::rows::{RegionRow, StreamRow};
+use super::shard_set_rows::Membership;
+use super::state::Catalog;
+
+/// The fewest regions and witnesses of which a majority remains when one is lost.
+const MIN_FAILOVER_LOCATIONS: usize = 3;
+
+fn home_error(message: String) -> CatalogError {
+    catalog_error(Code::Home, message)
+}
+
+/// Iterates over the regions that can be a stream's home, in id order.
+pub fn possible_homes<'a>(catalog: &'a Catalog, stream: &StreamRow) -> impl Iterator<Item = &'a Arc<RegionRow>> + use<'a> {
+    let shard = ShardNo(stream.shards.map_or(0, |shards| shards.first));
+    catalog.active_regions().filter(move |region| {
+        catalog.membership(region.id, shard) == Some(Membership::Active)
+            && catalog.nodes().any(|node| node.region == region.id)
+    })
+}
+
+/// Iterates over the regions and witnesses that take part in the decision to fail over.
+pub fn failover_voters(catalog: &Catalog) -> impl Iterator<Item = &Arc<RegionRow>> {
+    catalog.all_regions().filter(|region| {
+        matches!(region.state, RegionState::Active | RegionState::Witness)
+            && catalog.all_nodes().any(|node| node.region == region.id)
+    })
+}
+
+/// Returns the region with this name if it can be the stream's home.
+///
+/// # Errors
+/// The region is not an active region of the stream.
+pub fn check_home_region<'a>(catalog: &'a Catalog, stream: &StreamRow, name: &str) -> Result<&'a Arc<RegionRow>, CatalogError> {
+    possible_homes(catalog, stream).find(|region| region.name.as_str() == name).ok_or_else(|| {
+        home_error(format!(
+            "region {name} cannot be the home of stream {}: it is not an active region of the stream; choose one of: {}",
+            stream.name,
+            listed(possible_homes(catalog, stream).map(|region| &region.name))
+        ))
+    })
+}
+
+fn check_automatic_failover(catalog: &Catalog, is_enabled: bool) -> Result<(), CatalogError> {
+    let locations = failover_voters(catalog).count();
+    if is_enabled && locations < MIN_FAILOVER_LOCATIONS {
+        return Err(home_error(format!(
+            "automatic failover needs {MIN_FAILOVER_LOCATIONS} regions or witnesses, so that a majority remains when one \
+             fails, but the cluster has {locations}; add a region or a witness with `meridian region add`"
+        )));
+    }
+    Ok(())
+}
+
+/// Checks that a stream's home, and the region to which it is moving, are among the `regions` that stay.
+pub(super) fn check_keeps_home(catalog: &Catalog, stream: &StreamRow, regions: &BTreeSet<RegionId>) -> Result<(), CatalogError> {
+    let Some(home) = catalog.homes.get(stream.id) else { return Ok(()) };
+    let needed = [home.origin.region].into_iter().chain(home.pending_move.map(|pending_move| pending_move.to));
+    match needed.filter(|id| !regions.contains(id)).find_map(|id| catalog.region(id)) {
+        Some(region) => Err(home_error(format!(
+            "cannot remove region {0} from stream {1}: it is the stream's home. Move the home first, with `meridian \
+             stream move {1} --to REGION`, or all of the region's homes with `meridian region failover {0} --to REGION`",
+            region.name, stream.name
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Makes a home stream of the stream that `outcome` has created, or checks that an existing stream is one.
+pub(super) fn add_home(catalog: &mut Catalog, outcome: &Outcome, settings: &v1::HomeSettings) -> Result<(), CatalogError> {
+    let Outcome::StreamCreated { stream, created } = outcome else { return Ok(()) };
+    if *created {
+        let origin = check_home_region(catalog, stream, &settings.region)?.origin();
+        check_automatic_failover(catalog, settings.automatic_failover)?;
+        store(catalog, stream.id, StreamHome::new(origin, settings.automatic_failover));
+    } else if catalog.homes.get(stream.id).is_none() {
+        let message = format!(
+            "stream {} already exists and is not a home stream; a stream's kind cannot change, so choose another name",
+            stream.name
+        );
+        return Err(catalog_error(Code::StreamExists, message));
+    }
+    Ok(())
+}
+
+fn store(catalog: &mut Catalog, stream: StreamId, home: StreamHome) {
+    catalog.homes.by_stream.insert_mut(stream, Arc::new(home));
+}
+
+/// Returns a home stream and a copy of its home.
+///
+/// # Errors
+/// The stream does not exist, or is not a home stream.
+pub fn require_home(catalog: &Catalog, id: StreamId) -> Result<(Arc<StreamRow>, StreamHome), CatalogError> {
+    let stream = catalog.stream(id).ok_or_else(|| catalog_error(Code::StreamNotFound, format!("stream {id} does not exist")))?;
+    let home = catalog.homes.get(id).ok_or_else(|| {
+        home_error(format!(
+            "stream {} has no home, because every region writes to it; a home stream is created with `meridian stream \
+             create --home REGION`",
+            stream.name
+        ))
+    })?;
+    Ok((stream.clone(), StreamHome::clone(home)))
+}
+
+/// Applies any command except the creation of a stream.
+pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, now: Timestamp) -> Reply {
+    let changed = match change {
+        Some(HomeChange::BeginMove(begin)) => begin_move(catalog, begin)?,
+        Some(HomeChange::EndMove(end)) => end_move(catalog, &end, now)?,
+        Some(HomeChange::SetAutomaticFailover(v1::CatalogAutomaticFailover { stream_id, enabled })) => {
+            let (stream, home) = require_home(catalog, StreamId(stream_id))?;
+            let changed = home.automatic_failover != enabled;
+            check_automatic_failover(catalog, enabled && changed)?;
+            store(catalog, stream.id, StreamHome { automatic_failover: enabled, ..home });
+            changed
+        }
+        Some(HomeChange::SetKafkaDefaults(row)) => set_kafka_defaults(catalog, row)?,
+        Some(HomeChange::CreateStream(_)) | None => return Err(malformed_error("the command contains no change of a home")),
+    };
+    Ok(Outcome::HomesChanged(changed))
+}
+
+fn begin_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result<bool, CatalogError> {
+    let (stream, mut home) = require_home(catalog, StreamId(begin.stream_id))?;
+    let requested = Move { to: RegionId(to_u16("region", begin.region)?), is_forced: begin.forced };
+    if begin.revision.is_some_and(|revision| revision != home.revision) || home.pending_move == Some(requested) {
+        return Ok(false);
+    }
+    let name_of = |id: RegionId| catalog.region(id).map_or_else(|| id.to_string(), |region| region.name.to_string());
+    check_home_region(catalog, &stream, &name_of(requested.to))?;
+    // A move to the current home only appends late events, which the requested move also does.
+    if let Some(other) = home.pending_move.filter(|other| other.to != home.origin.region && !requested.is_forced) {
+        return Err(home_error(format!(
+            "the home of stream {} is already moving to region {}; wait for that move, or replace it with --force",
+            stream.name,
+            name_of(other.to)
+        )));
+    }
+    if home.term == u16::MAX {
+        let message = format!("the home of stream {} has moved too often; copy its events to a new stream", stream.name);
+        return Err(home_error(message));
+    }
+    home.begin_move(requested);
+    store(catalog, stream.id, home);
+    Ok(true)
+}
+
+fn end_move(catalog: &mut Catalog, end: &v1::CatalogEndMove, now: Timestamp) -> Result<bool, CatalogError> {
+    let (stream, mut home) = require_home(catalog, StreamId(end.stream_id))?;
+    let Some(pending_move) = home.pending_move.filter(|_| home.revision == end.revision) else { return Ok(false) };
+    match possible_homes(catalog, &stream).find(|region| region.id == pending_move.to) {
+        Some(region) if !end.ends.is_empty() => {
+            let ends = parse_cursor(&end.ends)?;
+            if ends.stream != stream.id || ends.lanes().any(|(lane, _)| lane.partition.0 >= PARTITIONS) {
+                return Err(malformed_error(format!("the end offsets are not those of stream {}", stream.name)));
+            }
+            home.finish_move(region.origin(), &ends, now);
+        }
+        _ => home.cancel_move(),
+    }
+    store(catalog, stream.id, home);
+    Ok(true)
+}
+
+fn set_kafka_defaults(catalog: &mut Catalog, row: v1::CatalogKafkaDefaults) -> Result<bool, CatalogError> {
+    let (tenant, defaults) = (TenantId(row.tenant_id), row.defaults.unwrap_or_default());
+    if tenant == TenantId::SYSTEM || catalog.tenant(tenant).is_none() {
+        return Err(catalog_error(Code::TenantNotFound, format!("tenant {tenant} does not exist, or is the system tenant")));
+    }
+    if defaults == catalog.homes.kafka_defaults(tenant).unwrap_or_default() {
+        return Ok(false);
+    }
+    if defaults.automatic_failover && !defaults.home_topics {
+        return Err(malformed_error("automatic failover applies only to home streams; make new topics home streams too"));
+    }
+    check_automatic_failover(catalog, defaults.automatic_failover)?;
+    if defaults == v1::KafkaDefaults::default() {
+        catalog.homes.kafka_defaults.remove_mut(&tenant);
+    } else {
+        catalog.homes.kafka_defaults.insert_mut(tenant, defaults);
+    }
+    Ok(true)
+}

@@ -1,0 +1,112 @@
+//! Stores the homes of home streams, and tenants' defaults for Kafka clients.
+
+use std::sync::Arc;
+
+use meridian_types::home::{Move, Segment, SegmentKind, StreamHome};
+use meridian_types::{Offset, RegionId, StreamId, TenantId, Timestamp};
+use meridian_wire::v1::home_segment::Kind as WireKind;
+use meridian_wire::{parse_origin, v1};
+use rpds::RedBlackTreeMapSync;
+
+use super::error::{CatalogError, malformed_error};
+use super::fields::to_u16;
+
+/// The state of all home streams, and the tenants' defaults.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Homes {
+    pub(super) by_stream: RedBlackTreeMapSync<StreamId, Arc<StreamHome>>,
+    pub(super) kafka_defaults: RedBlackTreeMapSync<TenantId, v1::KafkaDefaults>,
+}
+
+impl Homes {
+    /// Returns a stream's home, or `None` if it is not a home stream.
+    pub fn get(&self, stream: StreamId) -> Option<&Arc<StreamHome>> {
+        self.by_stream.get(&stream)
+    }
+
+    /// Iterates over the home streams in id order.
+    pub fn iter(&self) -> impl Iterator<Item = (StreamId, &Arc<StreamHome>)> {
+        self.by_stream.iter().map(|(stream, home)| (*stream, home))
+    }
+
+    /// Returns the defaults for a tenant's Kafka clients, if it has any.
+    pub fn kafka_defaults(&self, tenant: TenantId) -> Option<v1::KafkaDefaults> {
+        self.kafka_defaults.get(&tenant).copied()
+    }
+
+    pub(super) fn write_to_snapshot(&self, state: &mut v1::CatalogState) {
+        state.homes = self.iter().map(|(stream, home)| home_to_wire(stream, home)).collect();
+        let to_wire = |(tenant, defaults): (&TenantId, &v1::KafkaDefaults)| v1::CatalogKafkaDefaults {
+            tenant_id: tenant.0,
+            defaults: Some(*defaults),
+        };
+        state.kafka_defaults = self.kafka_defaults.iter().map(to_wire).collect();
+    }
+
+    pub(super) fn from_snapshot(state: &v1::CatalogState) -> Result<Self, CatalogError> {
+        let mut homes = Self::default();
+        for home in &state.homes {
+            homes.by_stream.insert_mut(StreamId(home.stream_id), Arc::new(home_from_wire(home)?));
+        }
+        for row in &state.kafka_defaults {
+            homes.kafka_defaults.insert_mut(TenantId(row.tenant_id), row.defaults.unwrap_or_default());
+        }
+        Ok(homes)
+    }
+}
+
+/// Converts a segment's kind to its form in the API and in snapshots.
+pub const fn segment_kind_to_wire(kind: SegmentKind) -> WireKind {
+    match kind {
+        SegmentKind::Planned => WireKind::Planned,
+        SegmentKind::Forced => WireKind::Forced,
+        SegmentKind::Late => WireKind::Late,
+    }
+}
+
+fn home_to_wire(stream: StreamId, home: &StreamHome) -> v1::CatalogHome {
+    let segments = home.segments.iter().map(|segment| v1::CatalogSegment {
+        origin: Some(segment.origin.into()),
+        term: segment.term.into(),
+        kind: segment_kind_to_wire(segment.kind).into(),
+        ends: segment.ends.iter().map(|end| end.0).collect(),
+        ended_at_ms: segment.ended_at.0,
+    });
+    v1::CatalogHome {
+        stream_id: stream.0,
+        origin: Some(home.origin.into()),
+        term: home.term.into(),
+        revision: home.revision,
+        automatic_failover: home.automatic_failover,
+        moving_to: home.pending_move.map(|pending_move| pending_move.to.0.into()),
+        move_is_forced: home.pending_move.is_some_and(|pending_move| pending_move.is_forced),
+        segments: segments.collect(),
+    }
+}
+
+fn home_from_wire(home: &v1::CatalogHome) -> Result<StreamHome, CatalogError> {
+    let origin = |origin: Option<&v1::Origin>| parse_origin(origin).map_err(|error| malformed_error(error.to_string()));
+    let segment = |segment: &v1::CatalogSegment| {
+        Ok(Segment {
+            origin: origin(segment.origin.as_ref())?,
+            term: to_u16("term", segment.term)?,
+            kind: match segment.kind() {
+                WireKind::Planned => SegmentKind::Planned,
+                WireKind::Forced => SegmentKind::Forced,
+                WireKind::Late => SegmentKind::Late,
+                WireKind::Unspecified => return Err(malformed_error("a home stream's segment has an unknown kind")),
+            },
+            ends: segment.ends.iter().copied().map(Offset).collect(),
+            ended_at: Timestamp(segment.ended_at_ms),
+        })
+    };
+    let moving_to = home.moving_to.map(|region| to_u16("region", region)).transpose()?;
+    Ok(StreamHome {
+        origin: origin(home.origin.as_ref())?,
+        term: to_u16("term", home.term)?,
+        revision: home.revision,
+        automatic_failover: home.automatic_failover,
+        pending_move: moving_to.map(|to| Move { to: RegionId(to), is_forced: home.move_is_forced }),
+        segments: home.segments.iter().map(segment).collect::<Result<_, CatalogError>>()?,
+    })
+}

@@ -1,0 +1,145 @@
+//! Tests of home streams: their creation, the steps of a move, and the regions that a home needs.
+
+use meridian_types::home::{Move, SegmentKind, StreamHome};
+use meridian_types::{Cursor, Offset, Origin, Partition};
+use meridian_wire::v1;
+
+use super::*;
+
+const US: RegionId = RegionId(1);
+const EU: RegionId = RegionId(2);
+const UK: RegionId = RegionId(3);
+
+fn catalog_with(region_count: usize) -> Catalog {
+    let mut regions = vec![region_row(1, "us"), region_row(2, "eu"), region_row(3, "uk")];
+    let mut nodes = vec![node_row(1, 1, 0xD1), node_row(2, 2, 0xD2), node_row(3, 3, 0xD3)];
+    regions.truncate(region_count);
+    nodes.truncate(region_count);
+    let mut catalog = Catalog::default();
+    apply(&mut catalog, Change::Genesis(Genesis { regions, nodes, ..genesis() })).unwrap();
+    catalog
+}
+
+/// Applies a change through its encoded form. Checks that a rejection changes nothing, and that a snapshot is complete.
+fn apply(catalog: &mut Catalog, change: Change) -> Result<Outcome, String> {
+    let before = catalog.clone();
+    let reply = StateMachine::apply(catalog, &command_at(5, change).to_bytes()).unwrap();
+    let reply = reply_from_bytes(&reply).unwrap();
+    assert!(reply.is_ok() || *catalog == before);
+    assert_eq!(Catalog::from_bytes(&catalog.to_bytes()).unwrap().homes, catalog.homes);
+    reply.map_err(|error| error.message)
+}
+
+fn create(catalog: &mut Catalog, region: &str, automatic_failover: bool, regions: &[&str]) -> Result<StreamId, String> {
+    let settings = v1::StreamSettings {
+        partitions: 2,
+        home: Some(v1::HomeSettings { region: region.to_owned(), automatic_failover }),
+        regions: Some(v1::StreamRegions { names: regions.iter().map(ToString::to_string).collect() }),
+        ..Default::default()
+    };
+    let create = v1::CatalogCreateHomeStream { tenant_id: TenantId::DEFAULT.0, name: "orders".to_owned(), settings: Some(settings) };
+    match apply(catalog, Change::home(HomeChange::CreateStream(create)))? {
+        Outcome::StreamCreated { stream, .. } => Ok(stream.id),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn change(catalog: &mut Catalog, change: HomeChange) -> Result<bool, String> {
+    apply(catalog, Change::home(change)).map(|outcome| outcome == Outcome::HomesChanged(true))
+}
+
+fn begin(catalog: &mut Catalog, stream: StreamId, to: RegionId, forced: bool) -> Result<bool, String> {
+    let begin = v1::CatalogBeginMove { stream_id: stream.0, region: to.0.into(), forced, revision: None };
+    change(catalog, HomeChange::BeginMove(begin))
+}
+
+fn end(catalog: &mut Catalog, stream: StreamId, revision: u64, us_end: Option<u64>) -> bool {
+    let mut cursor = Cursor::start(stream);
+    cursor.set(Origin::first(US), Partition(1), Offset(us_end.unwrap_or_default()));
+    let ends = us_end.map(|_| cursor.to_bytes()).unwrap_or_default().into();
+    change(catalog, HomeChange::EndMove(v1::CatalogEndMove { stream_id: stream.0, revision, ends })).unwrap()
+}
+
+fn home(catalog: &Catalog, stream: StreamId) -> StreamHome {
+    StreamHome::clone(catalog.homes().get(stream).unwrap())
+}
+
+#[test]
+fn home_must_be_a_region_of_the_stream() {
+    let mut catalog = catalog_with(3);
+    for (region, regions) in [("mars", &[][..]), ("us", &["eu", "uk"])] {
+        assert!(create(&mut catalog, region, false, regions).unwrap_err().contains("cannot be the home of stream orders"));
+    }
+    let stream = create(&mut catalog, "eu", false, &["eu", "uk"]).unwrap();
+    assert!(begin(&mut catalog, stream, US, true).unwrap_err().contains("choose one of: eu"));
+}
+
+#[test]
+fn automatic_failover_needs_three_locations() {
+    let mut catalog = catalog_with(2);
+    assert!(create(&mut catalog, "us", true, &[]).unwrap_err().contains("add a region or a witness"));
+    let stream = create(&mut catalog, "us", false, &[]).unwrap();
+    let enable = v1::CatalogAutomaticFailover { stream_id: stream.0, enabled: true };
+    assert!(change(&mut catalog, HomeChange::SetAutomaticFailover(enable)).is_err());
+    let defaults = v1::KafkaDefaults { home_topics: true, automatic_failover: true, global_groups: true };
+    let row = v1::CatalogKafkaDefaults { tenant_id: TenantId::DEFAULT.0, defaults: Some(defaults) };
+    assert!(change(&mut catalog, HomeChange::SetKafkaDefaults(row)).is_err());
+
+    let mut catalog = catalog_with(3);
+    assert_eq!(change(&mut catalog, HomeChange::SetKafkaDefaults(row)), Ok(true));
+    assert_eq!(change(&mut catalog, HomeChange::SetKafkaDefaults(row)), Ok(false));
+    assert_eq!(catalog.homes().kafka_defaults(TenantId::DEFAULT), Some(defaults));
+}
+
+#[test]
+fn only_a_forced_move_replaces_another_move() {
+    let mut catalog = catalog_with(3);
+    let stream = create(&mut catalog, "us", false, &[]).unwrap();
+    assert_eq!(begin(&mut catalog, stream, EU, false), Ok(true));
+    assert_eq!(begin(&mut catalog, stream, EU, false), Ok(false));
+    assert!(begin(&mut catalog, stream, UK, false).unwrap_err().contains("already moving to region eu"));
+    let replaced_revision = home(&catalog, stream).revision;
+    assert_eq!(begin(&mut catalog, stream, UK, true), Ok(true));
+    assert!(!end(&mut catalog, stream, replaced_revision, Some(9)));
+    assert_eq!(home(&catalog, stream).pending_move, Some(Move { to: UK, is_forced: true }));
+
+    assert!(end(&mut catalog, stream, replaced_revision + 1, Some(7)));
+    let moved = home(&catalog, stream);
+    assert_eq!((moved.origin, moved.term, moved.segments[0].kind), (Origin::first(UK), 2, SegmentKind::Forced));
+    assert_eq!(moved.end_of_term(Partition(1), 1), Some(Offset(7)));
+    // An application repeats its original request at every start.
+    assert_eq!(create(&mut catalog, "us", false, &[]), Ok(stream));
+    assert_eq!(home(&catalog, stream), moved);
+}
+
+#[test]
+fn cancelled_move_keeps_the_home_and_its_term() {
+    let mut catalog = catalog_with(2);
+    let stream = create(&mut catalog, "us", false, &[]).unwrap();
+    begin(&mut catalog, stream, EU, false).unwrap();
+    assert!(end(&mut catalog, stream, 1, None));
+    assert_eq!(home(&catalog, stream), StreamHome { revision: 2, ..StreamHome::new(Origin::first(US), false) });
+}
+
+#[test]
+fn home_region_cannot_be_removed() {
+    let mut catalog = catalog_with(3);
+    let stream = create(&mut catalog, "us", false, &["us", "eu"]).unwrap();
+    let removal = || Change::RemoveRegion(US, RemovalStep::Begin { discard_history: false });
+    assert!(apply(&mut catalog, removal()).unwrap_err().contains("it is the home of 1 stream"));
+    let settings = StreamSettings { regions: [RegionName::new("eu").unwrap()].into(), ..settings(2) };
+    let update = Change::UpdateStream(UpdateStream { id: stream, settings, expected_version: None });
+    assert!(apply(&mut catalog, update).unwrap_err().contains("it is the stream's home"));
+
+    apply(&mut catalog, Change::DeleteStream(stream)).unwrap();
+    assert_eq!(catalog.homes().iter().count(), 0);
+    apply(&mut catalog, removal()).unwrap();
+}
+
+#[test]
+fn existing_stream_cannot_become_a_home_stream() {
+    let mut catalog = catalog_with(2);
+    let (tenant, name) = (TenantId::DEFAULT, StreamName::new("orders").unwrap());
+    apply(&mut catalog, Change::CreateStream(CreateStream { tenant, name, settings: settings(2) })).unwrap();
+    assert!(create(&mut catalog, "us", false, &[]).unwrap_err().contains("is not a home stream"));
+}

@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use meridian_metadata::catalog::Catalog;
 use meridian_driver::Heartbeat;
+use meridian_metadata::catalog::Catalog;
 use meridian_metadata::placement::Placement;
 use meridian_mirror::{ConnectionId, DurableMarks, Feed, LinkConnections};
 use meridian_shard::checkpoint_queue::CheckpointQueue;

@@ -264,8 +264,14 @@ impl Peers<'_> {
     }
 
     /// Returns the final extents of a moving home's lanes, in the shards that `node` leads.
-    pub async fn fenced_ends(self, node: NodeId, stream: StreamId, revision: u64) -> Result<v1::ReadExtentsResponse, PeerError> {
-        let request = v1::ReadFencedEndsRequest { call: self.call_header(node), stream_id: stream.0, revision };
+    pub async fn fenced_ends(
+        self,
+        node: NodeId,
+        stream: StreamId,
+        revision: u64,
+    ) -> Result<v1::ReadExtentsResponse, PeerError> {
+        let request =
+            v1::ReadFencedEndsRequest { call: self.call_header(node), stream_id: stream.0, revision };
         let mut client = self.client(node)?;
         Ok(with_timeout(client.read_fenced_ends(request)).await?.into_inner())
     }
@@ -274,11 +280,16 @@ impl Peers<'_> {
     pub async fn publish_at_home(
         self,
         node: NodeId,
-    ) -> Result<(mpsc::UnboundedSender<v1::PublishAtHomeRequest>, tonic::Streaming<v1::PublishAtHomeResponse>), PeerError> {
+    ) -> Result<
+        (mpsc::UnboundedSender<v1::PublishAtHomeRequest>, tonic::Streaming<v1::PublishAtHomeResponse>),
+        PeerError,
+    > {
         let (requests, request_rx) = mpsc::unbounded_channel();
-        let _ = requests.send(v1::PublishAtHomeRequest { call: self.call_header(node), ..Default::default() });
+        let _ =
+            requests.send(v1::PublishAtHomeRequest { call: self.call_header(node), ..Default::default() });
         let mut client = self.client(node)?;
-        let responses = with_timeout(client.publish_at_home(UnboundedReceiverStream::new(request_rx))).await?;
+        let responses =
+            with_timeout(client.publish_at_home(UnboundedReceiverStream::new(request_rx))).await?;
         Ok((requests, responses.into_inner()))
     }
 

@@ -32,7 +32,8 @@ impl ProtocolSession {
             return Ok(None);
         }
         let catalog = self.0.read_call.gateway().catalog().state();
-        let deleted_error = || ApiError::new(Reason::StreamNotFound, format!("stream {} was deleted", lane.stream));
+        let deleted_error =
+            || ApiError::new(Reason::StreamNotFound, format!("stream {} was deleted", lane.stream));
         let home = catalog.homes().get(lane.stream).ok_or_else(deleted_error)?;
         check_term(home, lane).map(|()| Some(home.clone()))
     }
@@ -44,7 +45,8 @@ impl ProtocolSession {
             return self.read_stored_lanes(fetches).await;
         }
         let mut stored_fetches = Vec::with_capacity(fetches.len());
-        let plans: Vec<ReadPlan> = fetches.iter().map(|fetch| self.plan_read(*fetch, &mut stored_fetches)).collect();
+        let plans: Vec<ReadPlan> =
+            fetches.iter().map(|fetch| self.plan_read(*fetch, &mut stored_fetches)).collect();
         let mut stored_results = Box::pin(self.read_stored_lanes(&stored_fetches)).await.into_iter();
         let mut results = Vec::with_capacity(fetches.len());
         for (fetch, plan) in fetches.iter().zip(plans) {
@@ -80,7 +82,8 @@ impl ProtocolSession {
             read_committed: fetch.read_committed && !span.is_late,
             ..fetch
         });
-        let bounds_fetch = |lane| LaneFetch { lane, from_offset: Offset(u64::MAX), max_bytes: 0, read_committed: false };
+        let bounds_fetch =
+            |lane| LaneFetch { lane, from_offset: Offset(u64::MAX), max_bytes: 0, read_committed: false };
         stored_fetches.extend(stored_lanes(&home, fetch.lane).map(bounds_fetch));
         ReadPlan::View(home, span)
     }
@@ -102,7 +105,11 @@ impl ProtocolSession {
     ///
     /// # Errors
     /// STREAM_NOT_FOUND, PERMISSION_DENIED, NOT_READY, NOT_LEADER, DAMAGED.
-    pub async fn extents(&self, stream: StreamId, since: Option<Timestamp>) -> Result<Vec<LaneExtent>, ApiError> {
+    pub async fn extents(
+        &self,
+        stream: StreamId,
+        since: Option<Timestamp>,
+    ) -> Result<Vec<LaneExtent>, ApiError> {
         let extents = self.stored_extents(stream, since).await?;
         let catalog = self.0.read_call.gateway().catalog().state();
         let Some(home) = catalog.homes().get(stream) else { return Ok(extents) };
@@ -115,10 +122,18 @@ impl ProtocolSession {
         let to_view = |(partition, lanes): (Partition, Vec<LaneExtent>)| {
             let lane = Lane { stream, partition, origin: home.view_origin() };
             let bounds = lanes.iter().map(|stored| {
-                (stored.lane.origin, Bounds { start: stored.start_offset, stable: stored.stable_offset, end: stored.end_offset })
+                (
+                    stored.lane.origin,
+                    Bounds {
+                        start: stored.start_offset,
+                        stable: stored.stable_offset,
+                        end: stored.end_offset,
+                    },
+                )
             });
             let Bounds { start, stable, end } = view_bounds(home, lane, &bounds.collect());
-            let offset_at_time = earliest_offset(home, lanes.iter().map(|stored| (stored.lane, stored.offset_at_time)));
+            let offset_at_time =
+                earliest_offset(home, lanes.iter().map(|stored| (stored.lane, stored.offset_at_time)));
             LaneExtent {
                 lane,
                 start_offset: start,
@@ -142,7 +157,11 @@ async fn combine_reads(
 ) -> Result<FetchedLane, ApiError> {
     let mut reads = reads.into_iter().collect::<Result<Vec<_>, _>>()?;
     let mut read = reads.remove(0);
-    let lane_bounds = reads.iter().map(|lane| Bounds { start: lane.start_offset, stable: lane.stable_offset, end: lane.end_offset });
+    let lane_bounds = reads.iter().map(|lane| Bounds {
+        start: lane.start_offset,
+        stable: lane.stable_offset,
+        end: lane.end_offset,
+    });
     let bounds = view_bounds(home, fetch.lane, &home.origins().into_iter().zip(lane_bounds).collect());
     let (lane, lane_from) = (Lane { origin: span.origin, ..fetch.lane }, span.lane_offset(fetch.from_offset));
     read.start_offset = match read.start_offset > lane_from {
@@ -167,7 +186,11 @@ async fn combine_reads(
         } else if span.is_late {
             batch = mark_late(gateway, span.origin, batch).await;
         }
-        read.batches.push(if stream_offset == base_offset { batch } else { stamped(batch, stream_offset, epoch) });
+        read.batches.push(if stream_offset == base_offset {
+            batch
+        } else {
+            stamped(batch, stream_offset, epoch)
+        });
     }
     read.end_offset = bounds.end.max(read_end);
     read.stable_offset = if fetch.read_committed { bounds.stable.max(read_end) } else { bounds.stable };

@@ -48,7 +48,8 @@ pub(crate) fn earliest_offset(
     home: &StreamHome,
     positions: impl IntoIterator<Item = (Lane, Option<Offset>)>,
 ) -> Option<Offset> {
-    let to_stream_offset = |(lane, offset): (Lane, Option<Offset>)| home.stream_offset(lane.partition, lane.origin, offset?);
+    let to_stream_offset =
+        |(lane, offset): (Lane, Option<Offset>)| home.stream_offset(lane.partition, lane.origin, offset?);
     positions.into_iter().filter_map(to_stream_offset).min()
 }
 
@@ -72,9 +73,14 @@ mod tests {
             home.begin_move(Move { to: EU.region, is_forced });
             home.finish_move(EU, &ends, Timestamp(1));
         }
-        let to_bounds = |[start, stable, end]: [u64; 3]| Bounds { start: Offset(start), stable: Offset(stable), end: Offset(end) };
+        let to_bounds = |[start, stable, end]: [u64; 3]| Bounds {
+            start: Offset(start),
+            stable: Offset(stable),
+            end: Offset(end),
+        };
         let view = Lane { stream: StreamId(1), partition: Partition(0), origin: home.view_origin() };
-        let Bounds { start, stable, end } = view_bounds(&home, view, &[(US, to_bounds(us)), (EU, to_bounds(eu))].into());
+        let Bounds { start, stable, end } =
+            view_bounds(&home, view, &[(US, to_bounds(us)), (EU, to_bounds(eu))].into());
         [start.0, stable.0, end.0]
     }
 

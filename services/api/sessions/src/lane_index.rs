@@ -46,8 +46,11 @@ impl ProtocolSession {
                 .map_err(|error| self.0.read_call.record_rejection(error))?;
         }
         let request = v1::ReadLaneIndexRequest { with_producers: true, ..Default::default() };
-        let Some(home) = self.home_of_view(lane)? else { return Ok(self.query_lane_index(lane, request).await?.producers) };
-        let mut producers = self.query_lane_index(Lane { origin: home.origin, ..lane }, request).await?.producers;
+        let Some(home) = self.home_of_view(lane)? else {
+            return Ok(self.query_lane_index(lane, request).await?.producers);
+        };
+        let mut producers =
+            self.query_lane_index(Lane { origin: home.origin, ..lane }, request).await?.producers;
         for offset in producers.iter_mut().filter_map(|producer| producer.transaction_start.as_mut()) {
             *offset = home.stream_offset(lane.partition, home.origin, Offset(*offset)).unwrap_or_default().0;
         }

@@ -101,7 +101,10 @@ type LaneBounds = Result<(Offset, Offset, Offset), ApiError>;
 
 impl ProtocolSession {
     /// Implements [`ProtocolSession::read`] for stored lanes.
-    pub(crate) async fn read_stored_lanes(&self, fetches: &[LaneFetch]) -> Vec<Result<FetchedLane, ApiError>> {
+    pub(crate) async fn read_stored_lanes(
+        &self,
+        fetches: &[LaneFetch],
+    ) -> Vec<Result<FetchedLane, ApiError>> {
         let mut results = Vec::with_capacity(fetches.len());
         let mut remaining = fetches.iter().zip(self.lane_bounds(fetches).await);
         // Only a caller that holds no memory may wait for some, so read one lane at a time until one has batches. That

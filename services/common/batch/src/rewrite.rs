@@ -12,7 +12,8 @@ use crate::{BatchBuilder, BatchError, BatchView, Codec, Header, Limits, decode, 
 pub fn add_header(batch: Bytes, header: &Header) -> Result<Bytes, BatchError> {
     let view = BatchView::new(&batch)?;
     let (base_offset, epoch) = (view.base_offset(), view.partition_leader_epoch());
-    let mut builder = BatchBuilder::new(view.codec().unwrap_or(Codec::None)).with_limits(Limits::FOR_STORED_BATCHES);
+    let mut builder =
+        BatchBuilder::new(view.codec().unwrap_or(Codec::None)).with_limits(Limits::FOR_STORED_BATCHES);
     for mut record in decode(batch, &Limits::FOR_STORED_BATCHES)? {
         record.event.headers.push(header.clone());
         builder.push(&record.event)?;
@@ -27,7 +28,8 @@ pub fn add_header(batch: Bytes, header: &Header) -> Result<Bytes, BatchError> {
 pub fn without_events(batch: &[u8]) -> Result<Bytes, BatchError> {
     BatchView::new(batch)?;
     let mut empty = BytesMut::from(&batch[..HEADER_BYTES]);
-    empty[BATCH_LENGTH_OFFSET..LEADER_EPOCH].copy_from_slice(&((HEADER_BYTES - LEADER_EPOCH) as u32).to_be_bytes());
+    empty[BATCH_LENGTH_OFFSET..LEADER_EPOCH]
+        .copy_from_slice(&((HEADER_BYTES - LEADER_EPOCH) as u32).to_be_bytes());
     empty[ATTRIBUTES..ATTRIBUTES + 2].fill(0);
     empty[RECORDS_COUNT_OFFSET..].fill(0);
     let crc = BatchView::new(&empty)?.computed_crc();
@@ -46,7 +48,9 @@ mod tests {
         let mut builder = BatchBuilder::new(Codec::Zstd);
         for time in [7, 3] {
             let value = Some(Bytes::from(vec![b'x'; 500]));
-            builder.push(&Event { key: None, value, headers: headers.to_vec(), timestamp: Timestamp(time) }).unwrap();
+            builder
+                .push(&Event { key: None, value, headers: headers.to_vec(), timestamp: Timestamp(time) })
+                .unwrap();
         }
         stamped(builder.build().unwrap(), Offset(40), LogEpoch(2))
     }

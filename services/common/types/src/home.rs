@@ -135,15 +135,17 @@ impl StreamHome {
 
     /// Whether the last move to another origin was forced.
     pub fn was_moved_by_force(&self) -> bool {
-        let is_earlier_home = |segment: &&Segment| segment.kind != SegmentKind::Late && segment.origin != self.origin;
+        let is_earlier_home =
+            |segment: &&Segment| segment.kind != SegmentKind::Late && segment.origin != self.origin;
         self.segments.iter().rfind(is_earlier_home).is_some_and(|segment| segment.kind == SegmentKind::Forced)
     }
 
     /// Iterates over a partition's spans in order, including empty ones. The last span is the current home's.
     pub fn spans(&self, partition: Partition) -> impl Iterator<Item = Span> {
-        let finished = self.segments.iter().map(move |segment| {
-            (segment.origin, segment.end(partition), segment.kind == SegmentKind::Late)
-        });
+        let finished = self
+            .segments
+            .iter()
+            .map(move |segment| (segment.origin, segment.end(partition), segment.kind == SegmentKind::Late));
         let (mut lane_ends, mut next_stream_start) = (BTreeMap::new(), Offset::ZERO);
         finished.chain([(self.origin, OPEN_END, false)]).enumerate().map(
             move |(segment_index, (origin, lane_end, is_late))| {
@@ -183,7 +185,9 @@ impl StreamHome {
     /// Returns the first span that a reader has not finished. `position` gives the reader's next offset in a span's
     /// lane.
     pub fn unfinished_span(&self, partition: Partition, position: impl Fn(&Span) -> Offset) -> Span {
-        self.first_span_or_last(partition, |span| span.lane_start < span.lane_end && position(span) < span.lane_end)
+        self.first_span_or_last(partition, |span| {
+            span.lane_start < span.lane_end && position(span) < span.lane_end
+        })
     }
 
     /// Returns the stream offset of the first event that lies at or after `position` in its lane.
@@ -210,7 +214,8 @@ impl StreamHome {
     pub fn longest_prefix(&self, cursor: &Cursor) -> Cursor {
         let mut prefix = Cursor::start(cursor.stream);
         for partition in cursor.lanes().map(|(lane, _)| lane.partition).collect::<BTreeSet<_>>() {
-            let stream_offset = self.first_unread_offset(partition, |span| cursor.next(span.origin, partition));
+            let stream_offset =
+                self.first_unread_offset(partition, |span| cursor.next(span.origin, partition));
             for (origin, position) in self.lane_positions(partition, stream_offset) {
                 prefix.set(origin, partition, position);
             }
@@ -257,8 +262,10 @@ impl StreamHome {
         let Some(pending_move) = self.pending_move.take() else { return };
         let kind = if pending_move.is_forced { SegmentKind::Forced } else { SegmentKind::Planned };
         self.append_segment(self.origin, kind, ends, now);
-        let has_late_events = |(lane, end): &(crate::Lane, Offset)| *end > self.ordered_end(lane.partition, lane.origin);
-        let late_origins: BTreeSet<Origin> = ends.lanes().filter(has_late_events).map(|(lane, _)| lane.origin).collect();
+        let has_late_events =
+            |(lane, end): &(crate::Lane, Offset)| *end > self.ordered_end(lane.partition, lane.origin);
+        let late_origins: BTreeSet<Origin> =
+            ends.lanes().filter(has_late_events).map(|(lane, _)| lane.origin).collect();
         for origin in late_origins {
             self.append_segment(origin, SegmentKind::Late, ends, now);
         }
@@ -315,7 +322,9 @@ mod tests {
     fn stream_offsets_count_the_events_of_earlier_segments() {
         let home = home_after_failback();
         let order = (0..10).map(|offset| (US, offset)).chain((0..5).map(|offset| (EU, offset)));
-        for (stream_offset, (origin, offset)) in (0..).map(Offset).zip(order.chain((10..20).map(|offset| (US, offset)))) {
+        for (stream_offset, (origin, offset)) in
+            (0..).map(Offset).zip(order.chain((10..20).map(|offset| (US, offset))))
+        {
             let span = home.span_at(P0, stream_offset);
             assert_eq!((span.origin, span.lane_offset(stream_offset)), (origin, Offset(offset)));
             assert_eq!(span.is_late, (15..18).contains(&stream_offset.0));
@@ -324,7 +333,10 @@ mod tests {
             assert_eq!(positions.values().map(|position| position.0).sum::<u64>(), stream_offset.0);
             assert_eq!(home.first_unread_offset(P0, |span| positions[&span.origin]), stream_offset);
         }
-        assert_eq!([1, 2, 3].map(|term| home.end_of_term(P0, term)), [Some(Offset(10)), Some(Offset(15)), None]);
+        assert_eq!(
+            [1, 2, 3].map(|term| home.end_of_term(P0, term)),
+            [Some(Offset(10)), Some(Offset(15)), None]
+        );
         assert_eq!(home.segment_lengths().collect::<Vec<_>>(), [10, 5, 3]);
         assert!(!home.was_moved_by_force());
     }

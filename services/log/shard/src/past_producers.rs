@@ -24,15 +24,24 @@ pub(crate) fn load_producer(
 ) -> Result<(), IndexError> {
     let key @ (stream, partition, _) = (lane.stream, lane.partition, id);
     if replica.must_load_producer(stream, partition, id) {
-        replica.load_producer(stream, partition, id, index.producer(lane, id)?, find_past_producer(index, lane, id)?);
+        replica.load_producer(
+            stream,
+            partition,
+            id,
+            index.producer(lane, id)?,
+            find_past_producer(index, lane, id)?,
+        );
     }
     if let Some(home) = home.filter(|home| home.term > 1)
-        && let Some(producers) = replica.producers_mut().filter(|producers| producers.home_term(key) != home.term)
+        && let Some(producers) =
+            replica.producers_mut().filter(|producers| producers.home_term(key) != home.term)
     {
         let mut newest: Option<(Origin, ProducerState)> = None;
         for origin in home.origins().into_iter().filter(|origin| *origin != lane.origin) {
             let state = index.producer(Lane { origin, ..lane }, id)?;
-            if let Some(state) = state.filter(|state| newest.as_ref().is_none_or(|(_, other)| is_newer(state, other))) {
+            if let Some(state) =
+                state.filter(|state| newest.as_ref().is_none_or(|(_, other)| is_newer(state, other)))
+            {
                 newest = Some((origin, state));
             }
         }

@@ -120,9 +120,10 @@ impl ProducerCache {
     /// Lets a loaded producer continue the sequence that it used in a stream's earlier home.
     pub(crate) fn load_earlier_home(&mut self, key: ProducerKey, earlier: EarlierHome) {
         let Some(entry) = self.entries.get_mut(&key) else { return };
-        entry.continues_elsewhere = earlier.state.as_ref().is_some_and(|(_, other)| {
-            entry.state.as_ref().is_none_or(|own| is_newer(other, own))
-        });
+        entry.continues_elsewhere = earlier
+            .state
+            .as_ref()
+            .is_some_and(|(_, other)| entry.state.as_ref().is_none_or(|own| is_newer(other, own)));
         (entry.home_term, entry.may_lack_batches) = (earlier.term, earlier.may_lack_batches);
         entry.past_incarnation_state = earlier.state;
     }
@@ -175,7 +176,9 @@ impl ProducerCache {
                 .find(|b| b.first_sequence == first_sequence && b.last_sequence == last_sequence)
                 .copied()
         };
-        if let Some(original) = entry.state.as_ref().filter(|own| own.epoch == producer.epoch).and_then(find_batch) {
+        if let Some(original) =
+            entry.state.as_ref().filter(|own| own.epoch == producer.epoch).and_then(find_batch)
+        {
             return SequenceCheck::Duplicate(original);
         }
         if let Some((origin, past_state)) =
@@ -395,7 +398,10 @@ mod tests {
             producers
         };
         let mut producers = returned_home(false);
-        assert!(matches!(check_sequence(&mut producers, 0, 20, 10), SequenceCheck::DuplicateFromPastIncarnation(..)));
+        assert!(matches!(
+            check_sequence(&mut producers, 0, 20, 10),
+            SequenceCheck::DuplicateFromPastIncarnation(..)
+        ));
         assert_eq!(check_sequence(&mut producers, 0, 50, 1), SequenceCheck::OutOfSequence(40));
         assert_eq!(check_sequence(&mut producers, 0, 40, 1), SequenceCheck::NextInSequence);
 

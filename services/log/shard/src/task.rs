@@ -317,13 +317,19 @@ impl TaskState {
                 }
                 let is_marker = |batch: &[u8]| BatchView::new(batch).is_ok_and(|batch| batch.is_control());
                 let (home, origin) = (self.task.placement.home(publish.stream), self.task.shard.origin);
-                if home.as_ref().is_some_and(|home| !home.accepts_events_from(origin)) && !is_marker(&publish.batch) {
+                if home.as_ref().is_some_and(|home| !home.accepts_events_from(origin))
+                    && !is_marker(&publish.batch)
+                {
                     return reply.complete(Err(PublishRejection::NotLeader));
                 }
                 publish.request = self.pending_requests.add(Responder::Publish(reply));
-                let (replica, lane) = (&mut self.task.replica, Lane { stream: publish.stream, partition: publish.partition, origin });
+                let (replica, lane) = (
+                    &mut self.task.replica,
+                    Lane { stream: publish.stream, partition: publish.partition, origin },
+                );
                 if let Some(producer) = publish.producer
-                    && let Err(error) = load_producer(replica, &self.task.index, lane, producer.id, home.as_deref())
+                    && let Err(error) =
+                        load_producer(replica, &self.task.index, lane, producer.id, home.as_deref())
                 {
                     self.fail_fatally(format!("the index cannot be read: {error}"));
                 }

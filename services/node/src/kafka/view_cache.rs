@@ -32,7 +32,9 @@ struct CacheEntry {
 
 impl CacheEntry {
     fn is_fresh(&self, row: &Arc<StreamRow>, home: Option<&Arc<StreamHome>>) -> bool {
-        Arc::ptr_eq(&self.stream_row, row) && self.view.home.as_ref().map(Arc::as_ptr) == home.map(Arc::as_ptr) && self.cached_at.elapsed() < CACHE_TTL
+        Arc::ptr_eq(&self.stream_row, row)
+            && self.view.home.as_ref().map(Arc::as_ptr) == home.map(Arc::as_ptr)
+            && self.cached_at.elapsed() < CACHE_TTL
     }
 }
 
@@ -127,7 +129,8 @@ impl<'a> LeaderLookup<'a> {
         let mut stream_writer_regions = writer_regions(self.parts);
         if let Some(home) = &home {
             let region = self.parts.local_node.region.clone();
-            stream_writer_regions = vec![WriterRegion { region, origin: home.view_origin(), is_closed: false }];
+            stream_writer_regions =
+                vec![WriterRegion { region, origin: home.view_origin(), is_closed: false }];
         } else if row.shards.is_some() {
             // This region stays first even if it does not store the stream, so that requests for the topic are rejected
             // with the reason. Clients would wait forever for an unknown topic.
@@ -149,7 +152,9 @@ impl<'a> LeaderLookup<'a> {
             writer_regions: stream_writer_regions,
             partition_leaders,
             topic_rules,
-            is_home_region: home.as_ref().is_some_and(|home| home.origin == self.parts.shard_host.local_origin()),
+            is_home_region: home
+                .as_ref()
+                .is_some_and(|home| home.origin == self.parts.shard_host.local_origin()),
             home,
         }
     }

@@ -3,19 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use meridian_batch::{BatchView, Producer, Sequence};
-use meridian_shard::{Publish, RequestId};
-use meridian_types::{Partition, StreamId, TenantId};
 use meridian_driver::{
     ElectionResult as DriverElection, FenceOutcome, FenceResponse, Heartbeat, LeaderReport,
 };
 use meridian_metadata::placement::ElectedLeader;
 use meridian_mirror::{Demand, split_frames};
 use meridian_shard::{Ack, Election, KeyPartitioning, LogPoint, Message, PublishRejection, ReplicaSet};
+use meridian_shard::{Publish, RequestId};
 use meridian_storage::ChainHash;
 use meridian_types::{
     Boot, Hlc, Lane, LeaderEpoch, LogEnd, LogEpoch, NodeId, Offset, ProducerEpoch, RegionName, Seq,
     SetVersion, ShardId,
 };
+use meridian_types::{Partition, StreamId, TenantId};
 use meridian_wire::v1::{self, replica_word};
 
 use crate::config::RegionConfig;
@@ -336,10 +336,7 @@ fn partitioning_from_wire(partitioning: v1::PartitionChoice) -> KeyPartitioning 
 }
 
 /// Encodes the result of a forwarded publish. `None` means that the leader's node is stopping.
-pub fn forward_result_to_wire(
-    id: u64,
-    response: Option<Result<Ack, PublishRejection>>,
-) -> v1::ForwardAnswer {
+pub fn forward_result_to_wire(id: u64, response: Option<Result<Ack, PublishRejection>>) -> v1::ForwardAnswer {
     use v1::forward_answer::Answer;
     use v1::forward_reject::Code;
     let build_rejection = |code: Code, actual, expected| {

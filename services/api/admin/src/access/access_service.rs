@@ -9,7 +9,9 @@ use meridian_access::{
     Resource, Role, StoredKey,
 };
 use meridian_metadata::catalog::FeatureLevel;
-use meridian_metadata::catalog::{HomeChange, Access, AccessChange, Change, Outcome, ServiceAccountRow, ShardSetChange};
+use meridian_metadata::catalog::{
+    Access, AccessChange, Change, HomeChange, Outcome, ServiceAccountRow, ShardSetChange,
+};
 use meridian_types::{TenantName, Timestamp};
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Request, Response, Status};
@@ -196,10 +198,14 @@ impl AccessApi {
         Ok(v1::SetTenantRegionsResponse {})
     }
 
-    async fn store_kafka_defaults(&self, request: v1::SetKafkaDefaultsRequest) -> Result<v1::SetKafkaDefaultsResponse, ApiError> {
+    async fn store_kafka_defaults(
+        &self,
+        request: v1::SetKafkaDefaultsRequest,
+    ) -> Result<v1::SetKafkaDefaultsResponse, ApiError> {
         let tenant_id = self.0.admit_tenant(&request.tenant)?.tenant.0;
         self.0.raise_feature_level(FeatureLevel::V0_3).await?;
-        let change = HomeChange::SetKafkaDefaults(v1::CatalogKafkaDefaults { tenant_id, defaults: request.defaults });
+        let change =
+            HomeChange::SetKafkaDefaults(v1::CatalogKafkaDefaults { tenant_id, defaults: request.defaults });
         let changed = self.0.commit_change(Change::home(change)).await? == Outcome::HomesChanged(true);
         Ok(v1::SetKafkaDefaultsResponse { changed })
     }

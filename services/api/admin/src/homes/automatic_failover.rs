@@ -22,7 +22,11 @@ const UNREACHABLE_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// Returns the region that takes over a stream. `accusers` are the voters that do not reach its home, and `candidates`
 /// are its possible homes, in the order of preference.
-fn successor(voter_count: usize, accusers: &BTreeSet<RegionId>, mut candidates: impl Iterator<Item = RegionId>) -> Option<RegionId> {
+fn successor(
+    voter_count: usize,
+    accusers: &BTreeSet<RegionId>,
+    mut candidates: impl Iterator<Item = RegionId>,
+) -> Option<RegionId> {
     candidates.find(|candidate| accusers.contains(candidate)).filter(|_| accusers.len() > voter_count / 2)
 }
 
@@ -36,7 +40,11 @@ pub async fn run_automatic_failover(admin: Admin) {
         if !leads_region(&admin) {
             continue;
         }
-        let homes = catalog.homes().iter().filter(|(_, home)| home.automatic_failover).map(|(_, home)| home.origin.region);
+        let homes = catalog
+            .homes()
+            .iter()
+            .filter(|(_, home)| home.automatic_failover)
+            .map(|(_, home)| home.origin.region);
         let regions: BTreeSet<RegionId> = homes.filter(|region| *region != local_region).collect();
         let probed_at = Instant::now();
         let results = join_all(regions.iter().map(|region| is_reachable(&admin, *region))).await;
@@ -53,7 +61,8 @@ pub async fn run_automatic_failover(admin: Admin) {
 async fn take_over(admin: &Admin, failed_region: RegionId) {
     let (catalog, local_region) = (admin.catalog().state(), admin.host().local_origin().region);
     let voters: Vec<RegionId> = failover_voters(&catalog).map(|region| region.id).collect();
-    let others: Vec<RegionId> = voters.iter().copied().filter(|voter| ![failed_region, local_region].contains(voter)).collect();
+    let others: Vec<RegionId> =
+        voters.iter().copied().filter(|voter| ![failed_region, local_region].contains(voter)).collect();
     let votes = join_all(others.iter().map(|voter| reaches(admin, *voter, failed_region))).await;
     let accusers = others.into_iter().zip(votes).filter(|(_, reaches)| *reaches == Some(false));
     let accusers: BTreeSet<RegionId> = accusers.map(|(voter, _)| voter).chain([local_region]).collect();
@@ -63,9 +72,15 @@ async fn take_over(admin: &Admin, failed_region: RegionId) {
             && home.automatic_failover
             && home.origin.region == failed_region
             && !home.pending_move.is_some_and(|pending_move| pending_move.is_forced)
-            && successor(voters.len(), &accusers, possible_homes(&catalog, row).map(|region| region.id)) == Some(local_region)
+            && successor(voters.len(), &accusers, possible_homes(&catalog, row).map(|region| region.id))
+                == Some(local_region)
         {
-            moves.push(move_and_wait(admin, row, Move { to: local_region, is_forced: true }, Some(home.revision)));
+            moves.push(move_and_wait(
+                admin,
+                row,
+                Move { to: local_region, is_forced: true },
+                Some(home.revision),
+            ));
         }
     }
     let mut results = futures::stream::iter(moves).buffer_unordered(MAX_CONCURRENT_MOVES);

@@ -39,11 +39,16 @@ pub(crate) async fn local_fenced_ends(
     stream: StreamId,
     revision: u64,
 ) -> Result<(Vec<Extent>, BTreeSet<ShardId>), ApiError> {
-    let is_fenced = |_: &u64| admin.catalog().state().homes().get(stream).is_some_and(|home| home.revision >= revision);
+    let is_fenced =
+        |_: &u64| admin.catalog().state().homes().get(stream).is_some_and(|home| home.revision >= revision);
     let mut applied = admin.catalog().watch_applied();
-    let is_fenced = timeout(FENCE_TIMEOUT, applied.wait_for(is_fenced)).await.is_ok_and(|result| result.is_ok());
+    let is_fenced =
+        timeout(FENCE_TIMEOUT, applied.wait_for(is_fenced)).await.is_ok_and(|result| result.is_ok());
     let Some(row) = admin.catalog().state().stream(stream).filter(|_| is_fenced).cloned() else {
-        return Err(ApiError::new(Reason::NotReady, "this node has not learnt of the move of the stream's home yet"));
+        return Err(ApiError::new(
+            Reason::NotReady,
+            "this node has not learnt of the move of the stream's home yet",
+        ));
     };
     let shards = shards_of(admin, &row, |origin| origin == admin.host().local_origin());
     // The shards reject new batches from now on, but those that they accepted earlier may not be committed yet.
@@ -54,7 +59,8 @@ pub(crate) async fn local_fenced_ends(
         let is_applied = progress.wait_for(|progress| progress.applied >= appended);
         timeout(FENCE_TIMEOUT, is_applied).await.is_ok_and(|result| result.is_ok()).then_some(shard)
     };
-    let settled: Vec<ShardId> = join_all(shards.iter().copied().map(wait_for_appended)).await.into_iter().flatten().collect();
+    let settled: Vec<ShardId> =
+        join_all(shards.iter().copied().map(wait_for_appended)).await.into_iter().flatten().collect();
     let (extents, mut other_shards) = admin.reads().local_confirmed_extents(stream, &settled).await?;
     other_shards.extend(shards.into_iter().filter(|shard| !settled.contains(shard)));
     Ok((extents, other_shards))
@@ -62,7 +68,8 @@ pub(crate) async fn local_fenced_ends(
 
 /// Asks the old home's nodes for the final ends of its lanes, until every shard's leader has responded.
 async fn fenced_ends(admin: &Admin, stream: &StreamRow, home: &StreamHome) -> BTreeMap<Lane, Offset> {
-    let (mut pending_shards, mut ends) = (shards_of(admin, stream, |origin| origin == home.origin), BTreeMap::new());
+    let (mut pending_shards, mut ends) =
+        (shards_of(admin, stream, |origin| origin == home.origin), BTreeMap::new());
     let query = |node: NodeId| async move {
         if node == admin.local_node().node {
             return local_fenced_ends(admin, stream.id, home.revision).await.ok();
@@ -89,7 +96,11 @@ async fn fenced_ends(admin: &Admin, stream: &StreamRow, home: &StreamHome) -> BT
 ///
 /// # Errors
 /// A shard is unreachable.
-pub(super) async fn stored_extents(admin: &Admin, stream: &StreamRow, home: &StreamHome) -> Result<Vec<Extent>, ApiError> {
+pub(super) async fn stored_extents(
+    admin: &Admin,
+    stream: &StreamRow,
+    home: &StreamHome,
+) -> Result<Vec<Extent>, ApiError> {
     let (origins, local_origin) = (home.origins(), admin.host().local_origin());
     // After a restore, only the leaders know when they have recovered everything that survived.
     let restored = shards_of(admin, stream, |origin| origin == home.origin && origin.is_past(local_origin));
@@ -104,11 +115,19 @@ pub(super) async fn stored_extents(admin: &Admin, stream: &StreamRow, home: &Str
 ///
 /// # Errors
 /// A shard of this region is unreachable.
-pub(super) async fn find_cut(admin: &Admin, stream: &StreamRow, home: &StreamHome, is_forced: bool) -> Result<Cursor, ApiError> {
+pub(super) async fn find_cut(
+    admin: &Admin,
+    stream: &StreamRow,
+    home: &StreamHome,
+    is_forced: bool,
+) -> Result<Cursor, ApiError> {
     let wanted_ends = if is_forced {
         let shards = shards_of(admin, stream, |origin| origin == home.origin);
         let ranges = admin.reads().remote_ranges(stream.id, &shards, None).await;
-        ranges.into_iter().filter_map(|(lane, ranges)| Some((lane, ranges.iter().map(|range| range.end_offset).max()?))).collect()
+        ranges
+            .into_iter()
+            .filter_map(|(lane, ranges)| Some((lane, ranges.iter().map(|range| range.end_offset).max()?)))
+            .collect()
     } else {
         fenced_ends(admin, stream, home).await
     };
@@ -124,13 +143,19 @@ pub(super) async fn find_cut(admin: &Admin, stream: &StreamRow, home: &StreamHom
 }
 
 fn has_reached(extents: &[Extent], wanted_ends: &BTreeMap<Lane, Offset>) -> bool {
-    let ends: BTreeMap<Lane, Offset> = extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
+    let ends: BTreeMap<Lane, Offset> =
+        extents.iter().map(|extent| (extent.lane, extent.end_offset)).collect();
     wanted_ends.iter().all(|(lane, wanted)| ends.get(lane).copied().unwrap_or_default() >= *wanted)
 }
 
 /// Returns the end of each lane that has events which are not part of a segment yet. A forced cut is made before the
 /// first open transaction, because the old home may never end it.
-pub(super) fn choose_ends(stream: StreamId, home: &StreamHome, is_forced: bool, extents: &[Extent]) -> Cursor {
+pub(super) fn choose_ends(
+    stream: StreamId,
+    home: &StreamHome,
+    is_forced: bool,
+    extents: &[Extent],
+) -> Cursor {
     let mut ends = Cursor::start(stream);
     for Extent { lane, end_offset, last_stable_offset, .. } in extents {
         let end = if is_forced && lane.origin == home.origin { *last_stable_offset } else { *end_offset };
@@ -159,7 +184,9 @@ mod tests {
             last_stable_offset: Offset(4),
         }];
         let home = StreamHome::new(lane.origin, false);
-        let cut = |is_forced| choose_ends(lane.stream, &home, is_forced, &extents).next(lane.origin, lane.partition);
+        let cut = |is_forced| {
+            choose_ends(lane.stream, &home, is_forced, &extents).next(lane.origin, lane.partition)
+        };
         assert_eq!((cut(false), cut(true)), (Offset(9), Offset(4)));
         assert!(has_reached(&extents, &[(lane, Offset(9))].into()));
         assert!(!has_reached(&extents, &[(Lane { partition: Partition(1), ..lane }, Offset(1))].into()));

@@ -31,7 +31,12 @@ pub(super) fn leads_region(admin: &Admin) -> bool {
 ///
 /// # Errors
 /// The catalog rejects the move or is unavailable.
-pub(super) async fn begin_move(admin: &Admin, stream: StreamId, requested: Move, revision: Option<u64>) -> Result<bool, ApiError> {
+pub(super) async fn begin_move(
+    admin: &Admin,
+    stream: StreamId,
+    requested: Move,
+    revision: Option<u64>,
+) -> Result<bool, ApiError> {
     let (region, forced) = (requested.to.0.into(), requested.is_forced);
     let begin = HomeChange::BeginMove(v1::CatalogBeginMove { stream_id: stream.0, region, forced, revision });
     Ok(admin.gateway().propose_change(Change::home(begin)).await? == Outcome::HomesChanged(true))
@@ -46,7 +51,13 @@ enum Task {
     TakeOver,
 }
 
-fn next_task(catalog: &Catalog, region: RegionId, stream: StreamId, home: &StreamHome, pending_for: Duration) -> Option<Task> {
+fn next_task(
+    catalog: &Catalog,
+    region: RegionId,
+    stream: StreamId,
+    home: &StreamHome,
+    pending_for: Duration,
+) -> Option<Task> {
     match home.pending_move {
         Some(_) if pending_for >= MOVE_TIMEOUT => Some(Task::Cancel),
         Some(pending_move) => (pending_move.to == region).then_some(Task::Finish),
@@ -103,14 +114,23 @@ pub async fn run_home_moves(admin: Admin) {
     }
 }
 
-async fn run_task(admin: &Admin, task: Task, stream: &StreamRow, home: &StreamHome, time_left: Duration) -> Result<(), ApiError> {
+async fn run_task(
+    admin: &Admin,
+    task: Task,
+    stream: &StreamRow,
+    home: &StreamHome,
+    time_left: Duration,
+) -> Result<(), ApiError> {
     let is_forced = home.pending_move.is_some_and(|pending_move| pending_move.is_forced);
     let ends = match task {
         Task::TakeOver => {
             let take_over = Move { to: admin.host().local_origin().region, is_forced: true };
             return begin_move(admin, stream.id, take_over, Some(home.revision)).await.map(drop);
         }
-        Task::Finish => tokio::time::timeout(time_left, find_cut(admin, stream, home, is_forced)).await.ok().transpose()?,
+        Task::Finish => tokio::time::timeout(time_left, find_cut(admin, stream, home, is_forced))
+            .await
+            .ok()
+            .transpose()?,
         Task::Cancel => None,
     };
     let end = v1::CatalogEndMove {
@@ -118,12 +138,20 @@ async fn run_task(admin: &Admin, task: Task, stream: &StreamRow, home: &StreamHo
         revision: home.revision,
         ends: ends.as_ref().map(Cursor::to_bytes).unwrap_or_default().into(),
     };
-    if admin.gateway().propose_change(Change::home(HomeChange::EndMove(end))).await? == Outcome::HomesChanged(true) {
+    if admin.gateway().propose_change(Change::home(HomeChange::EndMove(end))).await?
+        == Outcome::HomesChanged(true)
+    {
         let (stream, from) = (&stream.name, admin.catalog().state().origin_name(home.origin));
         match ends {
-            None => tracing::warn!(%stream, home = from, "cancelled the move of a stream's home, because it timed out"),
-            Some(_) if home.origin == admin.host().local_origin() => tracing::info!(%stream, "appended late events to a home stream"),
-            Some(_) => tracing::info!(%stream, from, forced = is_forced, "this region is now the stream's home"),
+            None => {
+                tracing::warn!(%stream, home = from, "cancelled the move of a stream's home, because it timed out")
+            }
+            Some(_) if home.origin == admin.host().local_origin() => {
+                tracing::info!(%stream, "appended late events to a home stream")
+            }
+            Some(_) => {
+                tracing::info!(%stream, from, forced = is_forced, "this region is now the stream's home")
+            }
         }
     }
     Ok(())

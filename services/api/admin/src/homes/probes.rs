@@ -24,7 +24,9 @@ pub(super) async fn reaches(admin: &Admin, observer: RegionId, region: RegionId)
     if observers.is_empty() {
         return None;
     }
-    let probe = |node| Box::pin(async move { admin.catalog().nodes_reachable_from(node, nodes.clone()).await.ok_or(()) });
+    let probe = |node| {
+        Box::pin(async move { admin.catalog().nodes_reachable_from(node, nodes.clone()).await.ok_or(()) })
+    };
     let (reachable, _) = select_ok(observers.into_iter().map(probe)).await.ok()?;
     Some(reachable.len() > nodes.len() / 2)
 }

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
-use meridian_metadata::catalog::{Catalog, Change, HomeChange, Outcome, RegionRow, StreamRow, check_home_region, require_home};
+use meridian_metadata::catalog::{
+    Catalog, Change, HomeChange, Outcome, RegionRow, StreamRow, check_home_region, require_home,
+};
 use meridian_types::home::Move;
 use meridian_types::listed;
 use meridian_wire::{ApiError, Reason, v1};
@@ -31,9 +33,16 @@ fn explain_catalog_error(error: ApiError) -> ApiError {
 ///
 /// # Errors
 /// The catalog rejects the move or is unavailable, or the move was cancelled or replaced.
-pub(super) async fn move_and_wait(admin: &Admin, stream: &StreamRow, requested: Move, revision: Option<u64>) -> Result<(), ApiError> {
+pub(super) async fn move_and_wait(
+    admin: &Admin,
+    stream: &StreamRow,
+    requested: Move,
+    revision: Option<u64>,
+) -> Result<(), ApiError> {
     begin_move(admin, stream.id, requested, revision).await.map_err(explain_catalog_error)?;
-    let has_ended = |_: &u64| admin.catalog().state().homes().get(stream.id).is_none_or(|home| home.pending_move.is_none());
+    let has_ended = |_: &u64| {
+        admin.catalog().state().homes().get(stream.id).is_none_or(|home| home.pending_move.is_none())
+    };
     let mut applied = admin.catalog().watch_applied();
     let _ = tokio::time::timeout(MOVE_TIMEOUT + CANCEL_TIMEOUT, applied.wait_for(has_ended)).await;
     let catalog = admin.catalog().state();
@@ -55,12 +64,18 @@ async fn check_target_reachable(admin: &Admin, target: &RegionRow) -> Result<(),
     if is_reachable(admin, target.id).await {
         return Ok(());
     }
-    let message = format!("cannot move a home to region {}: most of its nodes are unreachable; choose another region", target.name);
+    let message = format!(
+        "cannot move a home to region {}: most of its nodes are unreachable; choose another region",
+        target.name
+    );
     Err(ApiError::new(Reason::CatalogRefused, message))
 }
 
 /// Implements MoveHome.
-pub(crate) async fn move_home(admin: &Admin, request: v1::MoveHomeRequest) -> Result<v1::MoveHomeResponse, ApiError> {
+pub(crate) async fn move_home(
+    admin: &Admin,
+    request: v1::MoveHomeRequest,
+) -> Result<v1::MoveHomeResponse, ApiError> {
     let (principal, stream) = admin.gateway().stream(request.stream.as_ref()).await?;
     let catalog = admin.catalog().state();
     let (_, home) = require_home(&catalog, stream.id)?;
@@ -70,11 +85,15 @@ pub(crate) async fn move_home(admin: &Admin, request: v1::MoveHomeRequest) -> Re
         name => Some(check_home_region(&catalog, &stream, name)?),
     };
     if let Some(enabled) = request.automatic_failover.filter(|enabled| *enabled != home.automatic_failover) {
-        let change = HomeChange::SetAutomaticFailover(v1::CatalogAutomaticFailover { stream_id: stream.id.0, enabled });
+        let change = HomeChange::SetAutomaticFailover(v1::CatalogAutomaticFailover {
+            stream_id: stream.id.0,
+            enabled,
+        });
         changed = admin.gateway().commit_change(Change::home(change)).await? == Outcome::HomesChanged(true);
     }
     let destination = home.pending_move.map_or(home.origin.region, |pending_move| pending_move.to);
-    if let Some(target) = target.filter(|target| target.id != home.origin.region || target.id != destination) {
+    if let Some(target) = target.filter(|target| target.id != home.origin.region || target.id != destination)
+    {
         check_target_reachable(admin, target).await?;
         if !request.force && !is_reachable(admin, home.origin.region).await {
             let message = format!(
@@ -95,12 +114,18 @@ pub(crate) async fn move_home(admin: &Admin, request: v1::MoveHomeRequest) -> Re
 fn find_region<'a>(catalog: &'a Catalog, name: &str) -> Result<&'a RegionRow, ApiError> {
     catalog.regions().find(|region| region.name.as_str() == name).map(|region| &**region).ok_or_else(|| {
         let regions = listed(catalog.live_regions().map(|region| &region.name));
-        ApiError::new(Reason::InvalidArgument, format!("there is no region {name} that stores events; the regions are: {regions}"))
+        ApiError::new(
+            Reason::InvalidArgument,
+            format!("there is no region {name} that stores events; the regions are: {regions}"),
+        )
     })
 }
 
 /// Implements FailOverRegion.
-pub(crate) async fn fail_over_region(admin: &Admin, request: v1::FailOverRegionRequest) -> Result<v1::FailOverRegionResponse, ApiError> {
+pub(crate) async fn fail_over_region(
+    admin: &Admin,
+    request: v1::FailOverRegionRequest,
+) -> Result<v1::FailOverRegionResponse, ApiError> {
     admin.check_readable()?;
     let catalog = &admin.catalog().state();
     let (from, to) = (find_region(catalog, &request.from)?, find_region(catalog, &request.to)?);
@@ -122,7 +147,8 @@ pub(crate) async fn fail_over_region(admin: &Admin, request: v1::FailOverRegionR
                 Ok(_) if request.dry_run => Ok(()),
                 Ok(_) => move_and_wait(admin, stream, requested, None).await,
             };
-            let tenant = catalog.tenant(stream.tenant).map(|tenant| tenant.name.to_string()).unwrap_or_default();
+            let tenant =
+                catalog.tenant(stream.tenant).map(|tenant| tenant.name.to_string()).unwrap_or_default();
             (v1::StreamRef { tenant, stream: stream.name.to_string() }, result)
         });
     }

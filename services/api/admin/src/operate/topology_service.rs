@@ -43,7 +43,10 @@ impl v1::topology_service_server::TopologyService for TopologyApi {
         self.0.gateway().to_grpc_response(get_region_removal(&self.0, request.into_inner()).await)
     }
 
-    async fn move_home(&self, request: Request<v1::MoveHomeRequest>) -> Result<Response<v1::MoveHomeResponse>, Status> {
+    async fn move_home(
+        &self,
+        request: Request<v1::MoveHomeRequest>,
+    ) -> Result<Response<v1::MoveHomeResponse>, Status> {
         self.0.gateway().to_grpc_response(Box::pin(move_home(&self.0, request.into_inner())).await)
     }
 

@@ -3,9 +3,9 @@
 use meridian_metadata::catalog::{Catalog, SetUsers, StreamRow, segment_kind_to_wire};
 use meridian_reads::residency::first_shard;
 use meridian_types::home::StreamHome;
-use meridian_types::{RegionId, ShardRange};
 use meridian_types::limits::message_bytes;
 use meridian_types::settings::CleanupPolicy;
+use meridian_types::{RegionId, ShardRange};
 use meridian_wire::v1;
 
 const MAX_LISTED_SEGMENTS: usize = 10;
@@ -22,7 +22,11 @@ pub(crate) fn stream_to_wire(catalog: &Catalog, tenant: &str, row: &StreamRow) -
     v1::Stream {
         id: row.id.0,
         name: Some(v1::StreamRef { tenant: tenant.to_owned(), stream: row.name.to_string() }),
-        settings: Some(v1::StreamSettings { dead_letters_of, home: home_settings(catalog, row), ..settings.into() }),
+        settings: Some(v1::StreamSettings {
+            dead_letters_of,
+            home: home_settings(catalog, row),
+            ..settings.into()
+        }),
         created_at_ms: row.created_at.0,
         version: row.version,
         effective_max_message_bytes: message_bytes(&settings.labels).map(|bytes| bytes as u64),
@@ -43,20 +47,29 @@ fn region_name(catalog: &Catalog, region: RegionId) -> String {
 /// Returns the current settings of a home stream, or `None` for another stream.
 pub(super) fn home_settings(catalog: &Catalog, row: &StreamRow) -> Option<v1::HomeSettings> {
     let home = catalog.homes().get(row.id)?;
-    Some(v1::HomeSettings { region: region_name(catalog, home.origin.region), automatic_failover: home.automatic_failover })
+    Some(v1::HomeSettings {
+        region: region_name(catalog, home.origin.region),
+        automatic_failover: home.automatic_failover,
+    })
 }
 
 fn home_status(catalog: &Catalog, home: &StreamHome) -> v1::HomeStatus {
     let segments = home.segments.iter().zip(home.segment_lengths());
-    let segments = segments.skip(home.segments.len().saturating_sub(MAX_LISTED_SEGMENTS)).map(|(segment, events)| v1::HomeSegment {
-        region: region_name(catalog, segment.origin.region),
-        kind: segment_kind_to_wire(segment.kind).into(),
-        events,
-        ended_at_ms: segment.ended_at.0,
-    });
+    let segments =
+        segments.skip(home.segments.len().saturating_sub(MAX_LISTED_SEGMENTS)).map(|(segment, events)| {
+            v1::HomeSegment {
+                region: region_name(catalog, segment.origin.region),
+                kind: segment_kind_to_wire(segment.kind).into(),
+                events,
+                ended_at_ms: segment.ended_at.0,
+            }
+        });
     v1::HomeStatus {
         term: home.term.into(),
-        moving_to: home.pending_move.map(|pending_move| region_name(catalog, pending_move.to)).unwrap_or_default(),
+        moving_to: home
+            .pending_move
+            .map(|pending_move| region_name(catalog, pending_move.to))
+            .unwrap_or_default(),
         segments: segments.collect(),
     }
 }

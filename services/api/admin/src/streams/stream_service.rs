@@ -6,7 +6,8 @@ use std::time::Duration;
 use meridian_access::Resource;
 use meridian_metadata::catalog::FeatureLevel;
 use meridian_metadata::catalog::{
-    Change, CreateStream, HomeChange, NodeRow, Outcome, ShardSetChange, StreamRow, StreamSettings, UpdateStream,
+    Change, CreateStream, HomeChange, NodeRow, Outcome, ShardSetChange, StreamRow, StreamSettings,
+    UpdateStream,
 };
 use meridian_types::limits::{EVENT_BYTES, event_bytes};
 use meridian_types::{NodeId, StreamName};
@@ -91,7 +92,9 @@ impl StreamApi {
         }
         let home = request.settings.as_ref().and_then(|settings| settings.home.clone());
         if home.is_some() && source.is_some() {
-            let message = format!("stream {name} cannot have both `home` and `dead_letters_of`; leave one of them unset");
+            let message = format!(
+                "stream {name} cannot have both `home` and `dead_letters_of`; leave one of them unset"
+            );
             return Err(ApiError::new(Reason::InvalidArgument, message));
         }
         let settings = self.prepare_settings(request.settings).await?;
@@ -149,12 +152,19 @@ impl StreamApi {
     ) -> Result<v1::UpdateStreamResponse, ApiError> {
         let (principal, row) = self.0.gateway().stream(request.stream.as_ref()).await?;
         let current_home = home_settings(&self.0.catalog().state(), &row);
-        if request.settings.as_ref().is_some_and(|settings| settings.home.is_some() && settings.home != current_home) {
+        if request
+            .settings
+            .as_ref()
+            .is_some_and(|settings| settings.home.is_some() && settings.home != current_home)
+        {
             let remedy = match current_home {
                 Some(_) => "use `meridian stream move`",
                 None => "only a stream that was created with a home has one",
             };
-            return Err(ApiError::new(Reason::InvalidArgument, format!("an update cannot change the home of stream {}: {remedy}", row.name)));
+            return Err(ApiError::new(
+                Reason::InvalidArgument,
+                format!("an update cannot change the home of stream {}: {remedy}", row.name),
+            ));
         }
         // If the request leaves the regions as they are, it must not undo a concurrent change of them.
         let keeps_regions = request.settings.as_ref().is_some_and(|settings| settings.regions.is_none());

@@ -71,8 +71,12 @@ async fn forward_batches(reads: Reads, home: RegionId, mut batches: mpsc::Unboun
                     call = Some(opened);
                     break;
                 }
-                Err(PeerError::Unreachable(reason)) => tracing::debug!(%node, reason, "cannot forward events to a node"),
-                Err(PeerError::Rejected(error)) => tracing::debug!(%node, %error, "cannot forward events to a node"),
+                Err(PeerError::Unreachable(reason)) => {
+                    tracing::debug!(%node, reason, "cannot forward events to a node")
+                }
+                Err(PeerError::Rejected(error)) => {
+                    tracing::debug!(%node, %error, "cannot forward events to a node")
+                }
             }
         }
         if let Some((requests, responses)) = call {
@@ -149,7 +153,9 @@ impl Call {
     fn complete(&mut self, response: v1::PublishAtHomeResponse) {
         let answer = response.answer.unwrap_or_default();
         let Some((_, pending)) = self.pending.remove(&answer.id) else { return };
-        let _ = pending.report.set(response.error.map_or(Ok(response.regions), |error| Err(rejection_from_wire(error))));
+        let _ = pending
+            .report
+            .set(response.error.map_or(Ok(response.regions), |error| Err(rejection_from_wire(error))));
         if let Some(result) = forward_result_from_wire(answer) {
             let _ = pending.reply.send(result);
         }

@@ -305,7 +305,14 @@ impl Gateway {
                 (marker.fences_previous_epoch.then_some(marker_producer), batch.len() - HEADER_BYTES);
             (batch, BatchInfo { events: 1, producer, max_timestamp, codec: Codec::None, uncompressed_bytes })
         });
-        let batch = self.build_checked_batch(stream, partition, validated_batch, ack_policy, BatchMemory::default(), None)?;
+        let batch = self.build_checked_batch(
+            stream,
+            partition,
+            validated_batch,
+            ack_policy,
+            BatchMemory::default(),
+            None,
+        )?;
         // A marker belongs in the lane that has the transaction's events, even if the home has moved since.
         Ok(CheckedBatch { follows_home: false, ..batch })
     }
@@ -391,7 +398,9 @@ impl Gateway {
                     batch = *returned_batch
                 }
                 Err(EnqueueError::NoLeader(batch)) => {
-                    return Err(self.rejection_error(PublishRejection::NotLeader, batch.publish_request.stream));
+                    return Err(
+                        self.rejection_error(PublishRejection::NotLeader, batch.publish_request.stream)
+                    );
                 }
             }
             tokio::time::sleep(ELECTION_POLL_INTERVAL).await;
@@ -407,7 +416,9 @@ impl Gateway {
         match batch.route(self) {
             HomeRoute::Local => {}
             HomeRoute::Paused => return Err(EnqueueError::NoLeader(Box::new(batch))),
-            HomeRoute::Remote(home) => return self.forward_to_home(home, batch).map_err(EnqueueError::Rejected),
+            HomeRoute::Remote(home) => {
+                return self.forward_to_home(home, batch).map_err(EnqueueError::Rejected);
+            }
         }
         self.check_disk_space(batch.shard).map_err(EnqueueError::Rejected)?;
         let enqueue_attempt = tokio::time::timeout_at(batch.deadline, self.send_to_leader(&batch));
@@ -420,7 +431,14 @@ impl Gateway {
                     meter_publish(self, &batch.publish_request, batch.from_client),
                 );
                 let CheckedBatch { deadline, memory, .. } = batch;
-                Ok(QueuedBatch { ack_rx: Some(reply), memory, deadline, sent_batch, usage, home_report: None })
+                Ok(QueuedBatch {
+                    ack_rx: Some(reply),
+                    memory,
+                    deadline,
+                    sent_batch,
+                    usage,
+                    home_report: None,
+                })
             }
             Err(PublishError::Rejected(PublishRejection::NotLeader)) => {
                 Err(EnqueueError::NoLeader(Box::new(batch)))
@@ -438,8 +456,19 @@ impl Gateway {
         }
         let ((reply, ack_rx), report) = (oneshot::channel(), HomeReport::default());
         let pending = PendingForward { deadline, reply, report: report.clone() };
-        self.home_forwarder().send(self.reads(), home, ForwardedBatch { publish, min_regions, from_client, pending });
-        Ok(QueuedBatch { ack_rx: Some(ack_rx), memory, deadline, sent_batch, usage: None, home_report: Some(report) })
+        self.home_forwarder().send(
+            self.reads(),
+            home,
+            ForwardedBatch { publish, min_regions, from_client, pending },
+        );
+        Ok(QueuedBatch {
+            ack_rx: Some(ack_rx),
+            memory,
+            deadline,
+            sent_batch,
+            usage: None,
+            home_report: Some(report),
+        })
     }
 
     /// Checks that there is disk space for a shard's batches.
@@ -506,7 +535,8 @@ impl Gateway {
         {
             first_position.regions.clone_from(regions);
             first_position.missing_regions = min_regions.saturating_sub(regions.len() as u32);
-        } else if let (Some(frame), Some(first_position)) = (frame.filter(|_| min_regions > 1), &mut published.first)
+        } else if let (Some(frame), Some(first_position)) =
+            (frame.filter(|_| min_regions > 1), &mut published.first)
         {
             self.wait_for_regions(frame, min_regions, queued.deadline).await;
             self.set_durable_regions(first_position, frame, min_regions);
@@ -533,7 +563,8 @@ impl Gateway {
         reply.map_err(|_| match queued.home_report.as_ref().map(|report| report.get()) {
             Some(Some(Err(error))) => error.clone(),
             Some(_) => {
-                let message = "the connection to the stream's home region was lost; the batch may have been stored";
+                let message =
+                    "the connection to the stream's home region was lost; the batch may have been stored";
                 ApiError { message: message.to_owned(), ..make_stopped_error() }
             }
             None => make_stopped_error(),

@@ -63,7 +63,11 @@ pub async fn store_forwarded_batches(
 
 /// Queues a batch that the forwarding node has validated. Returns `None` if this region cannot store it now. Does not
 /// wait for an election, because the batches of other shards are behind this one.
-async fn enqueue(gateway: &Gateway, request: v1::PublishAtHomeRequest, deadline: Instant) -> Result<Option<QueuedBatch>, ApiError> {
+async fn enqueue(
+    gateway: &Gateway,
+    request: v1::PublishAtHomeRequest,
+    deadline: Instant,
+) -> Result<Option<QueuedBatch>, ApiError> {
     let invalid = || ApiError::new(Reason::Internal, "another region forwarded an invalid batch");
     let publish_request = request.publish.and_then(decode_publish).ok_or_else(invalid)?;
     let catalog = gateway.catalog().state();

@@ -50,7 +50,11 @@ pub(crate) fn explain_missing_leader(gateway: &Gateway, stream: StreamId, error:
 }
 
 /// The error for a transactional batch outside the home. Only the home's coordinator can end a transaction in its lanes.
-pub(crate) fn transaction_outside_home_error(gateway: &Gateway, stream: StreamId, home: RegionId) -> ApiError {
+pub(crate) fn transaction_outside_home_error(
+    gateway: &Gateway,
+    stream: StreamId,
+    home: RegionId,
+) -> ApiError {
     let (stream, region) = names(gateway, stream, home);
     let message = format!(
         "a transaction can write to stream {stream} only in its home region, {region}; connect the producer to that \

@@ -17,13 +17,19 @@ pub(crate) fn readable_span(
 ) -> Option<Span> {
     let span = home.span_of(lane.partition, lane.origin, cursor.next(lane.origin, lane.partition))?;
     let has_reached_span = |partition: Partition| {
-        home.unfinished_span(partition, |span| cursor.next(span.origin, partition)).segment_index >= span.segment_index
+        home.unfinished_span(partition, |span| cursor.next(span.origin, partition)).segment_index
+            >= span.segment_index
     };
     (span.segment_index == 0 || ordered_partitions.into_iter().all(has_reached_span)).then_some(span)
 }
 
 /// Removes the batches after `span` from a read that started in it, and returns the end offset to report.
-pub(crate) fn truncate_to_span(span: &Span, from: Offset, batches: &mut Vec<LaneBatch>, lane_end: Offset) -> Offset {
+pub(crate) fn truncate_to_span(
+    span: &Span,
+    from: Offset,
+    batches: &mut Vec<LaneBatch>,
+    lane_end: Offset,
+) -> Offset {
     let starts_after_span = batches.first().is_some_and(|first| first.base_offset >= span.lane_end);
     batches.retain(|batch| batch.base_offset < span.lane_end);
     if starts_after_span && from < span.lane_end {
@@ -68,7 +74,9 @@ mod tests {
 
     fn us_cursor(offsets: [u64; 2]) -> Cursor {
         let mut cursor = Cursor::start(StreamId(1));
-        (0..).zip(offsets).for_each(|(partition, offset)| cursor.set(US, Partition(partition), Offset(offset)));
+        (0..)
+            .zip(offsets)
+            .for_each(|(partition, offset)| cursor.set(US, Partition(partition), Offset(offset)));
         cursor
     }
 

@@ -7,6 +7,7 @@
 pub(crate) mod credits;
 pub(crate) mod delivery_format;
 pub mod delivery_tracker;
+mod home_order;
 pub(crate) mod lane_merge;
 pub mod latest;
 pub(crate) mod linger;
@@ -17,4 +18,3 @@ pub(crate) mod response_packer;
 pub mod subscription;
 pub(crate) mod time_filter;
 pub mod uneven_drops;
-mod home_order;

@@ -390,7 +390,8 @@ impl ReadPlan {
     /// Iterates over the numbers of the partitions that are read from `origin`.
     pub fn partitions(&self, origin: Origin) -> impl Iterator<Item = u32> {
         let count = self.counts_by_origin.get(&origin).map_or(0, |(_, count)| *count);
-        (0..count).filter(|no| self.partition_filter.is_empty() || self.partition_filter.contains(&Partition(*no)))
+        (0..count)
+            .filter(|no| self.partition_filter.is_empty() || self.partition_filter.contains(&Partition(*no)))
     }
 
     /// Queues a lane for another read, if its shard is served.

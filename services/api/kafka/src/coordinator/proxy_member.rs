@@ -65,7 +65,11 @@ impl MemberSession {
 ///
 /// # Errors
 /// The backend call fails.
-pub(crate) async fn default_scope<C: Caller>(caller: &C, stream: &StreamName, group: &str) -> Result<v1::GroupScope, ApiError> {
+pub(crate) async fn default_scope<C: Caller>(
+    caller: &C,
+    stream: &StreamName,
+    group: &str,
+) -> Result<v1::GroupScope, ApiError> {
     if !caller.defaults().global_groups {
         return Ok(v1::GroupScope::Unspecified);
     }

@@ -50,7 +50,9 @@ pub(crate) async fn offset_commit<C: Caller>(
     let resolved_commit = ResolvedCommit::resolve(session.caller(), &request).await;
     let result = commit_all(session, &resolved_commit).await;
     let error_for_lane = |lane: &Lane| {
-        result.as_ref().map_or_else(|error| Some(*error), |errors| errors.get(&(lane.stream, lane.partition)).copied())
+        result
+            .as_ref()
+            .map_or_else(|error| Some(*error), |errors| errors.get(&(lane.stream, lane.partition)).copied())
     };
     let topics = resolved_commit.error_codes(error_for_lane).map(|(name, partitions)| {
         let partition = |(index, code)| {
@@ -210,7 +212,9 @@ async fn commit_all<C: Caller>(
                     .filter(|(_, partition)| lost_partitions.contains(&partition.0))
                     .map(|key| (key, ResponseError::UnknownMemberId)),
             ),
-            Err(error) => errors.extend(partitions.map(|key| (key, error_codes::to_kafka_group_error(&error)))),
+            Err(error) => {
+                errors.extend(partitions.map(|key| (key, error_codes::to_kafka_group_error(&error))))
+            }
         }
     }
     Ok(errors)

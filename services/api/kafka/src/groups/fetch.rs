@@ -69,7 +69,8 @@ impl PartitionOffset {
         // Omit the leader epoch for another region's topic. After a failover the group may be ahead of this region's
         // mirror, and a client that validates its offset by epoch would assume truncation instead of waiting.
         // The same holds for a home stream, whose offset has already been limited to any forced cut.
-        let leader_epoch = if topic.is_local() && topic.stream().home.is_none() { leader_epoch } else { NO_LEADER_EPOCH };
+        let leader_epoch =
+            if topic.is_local() && topic.stream().home.is_none() { leader_epoch } else { NO_LEADER_EPOCH };
         Self { partition, offset, leader_epoch, metadata: str_bytes(metadata), error_code: 0 }
     }
 }
@@ -244,7 +245,8 @@ async fn fetch_offsets<C: Caller>(
 
 /// Whether an open transaction is about to change a group's offset in a topic's lane.
 fn is_unstable(topic: &Topic, lane: Lane, unstable_lanes: &[Lane]) -> bool {
-    !unstable_lanes.is_empty() && topic.stream().stored_lanes(lane).any(|stored| unstable_lanes.contains(&stored))
+    !unstable_lanes.is_empty()
+        && topic.stream().stored_lanes(lane).any(|stored| unstable_lanes.contains(&stored))
 }
 
 /// Returns a group's resume offset in each lane of a stream. For omitted lanes, the client applies its
@@ -297,7 +299,10 @@ async fn fetch_all_offsets<C: Caller>(
     let mut offsets_by_topic: BTreeMap<String, Vec<PartitionOffset>> = BTreeMap::new();
     for group in run_concurrently(group_lookups).await {
         let positions = committed_positions(group?);
-        let Some(stream) = positions.keys().next().and_then(|lane| caller.cached_stream_by_id(lane.stream)) else { continue };
+        let Some(stream) = positions.keys().next().and_then(|lane| caller.cached_stream_by_id(lane.stream))
+        else {
+            continue;
+        };
         for (lane, entry) in stream.topic_positions(positions) {
             let Some(topic) = find::topic_for_lane(caller, lane.stream, lane.origin) else { continue };
             let partition = lane.partition.0.cast_signed();

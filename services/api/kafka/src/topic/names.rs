@@ -86,7 +86,11 @@ impl Topic {
             has_incarnation_name.then_some(Alias::Incarnation),
         ];
         let has_aliases = self.stream.home.is_none();
-        aliases.into_iter().flatten().filter(move |_| has_aliases).map(move |alias| Self { alias: Some(alias), ..self.clone() })
+        aliases
+            .into_iter()
+            .flatten()
+            .filter(move |_| has_aliases)
+            .map(move |alias| Self { alias: Some(alias), ..self.clone() })
     }
 
     pub(crate) fn stream(&self) -> &Arc<StreamView> {

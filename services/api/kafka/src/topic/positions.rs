@@ -24,7 +24,9 @@ impl StreamView {
     /// Returns the offset at which a reader with `cursor` continues in a topic's lane.
     pub(crate) fn topic_offset(&self, lane: Lane, cursor: &Cursor) -> Offset {
         match &self.home {
-            Some(home) => home.first_unread_offset(lane.partition, |span| cursor.next(span.origin, lane.partition)),
+            Some(home) => {
+                home.first_unread_offset(lane.partition, |span| cursor.next(span.origin, lane.partition))
+            }
             None => cursor.next(lane.origin, lane.partition),
         }
     }
@@ -39,20 +41,32 @@ impl StreamView {
     /// other events, which the client has not read.
     pub(crate) fn limit_to_epoch(&self, lane: Lane, offset: Offset, epoch: i32) -> Offset {
         let home_and_term = self.home.as_ref().zip(u16::try_from(epoch).ok());
-        home_and_term.and_then(|(home, term)| home.end_of_term(lane.partition, term)).map_or(offset, |end| offset.min(end))
+        home_and_term
+            .and_then(|(home, term)| home.end_of_term(lane.partition, term))
+            .map_or(offset, |end| offset.min(end))
     }
 
     /// Converts a group's positions in the stored lanes to its offsets in the topics' lanes.
-    pub(crate) fn topic_positions(&self, stored: BTreeMap<Lane, v1::CommittedLane>) -> BTreeMap<Lane, v1::CommittedLane> {
+    pub(crate) fn topic_positions(
+        &self,
+        stored: BTreeMap<Lane, v1::CommittedLane>,
+    ) -> BTreeMap<Lane, v1::CommittedLane> {
         let Some(home) = &self.home else { return stored };
         let mut cursor = Cursor::start(self.id);
-        stored.iter().for_each(|(lane, position)| cursor.set(lane.origin, lane.partition, Offset(position.next)));
-        let (origins, lanes): (_, BTreeSet<Lane>) =
-            (home.origins(), stored.keys().map(|lane| Lane { origin: home.view_origin(), ..*lane }).collect());
+        stored
+            .iter()
+            .for_each(|(lane, position)| cursor.set(lane.origin, lane.partition, Offset(position.next)));
+        let (origins, lanes): (_, BTreeSet<Lane>) = (
+            home.origins(),
+            stored.keys().map(|lane| Lane { origin: home.view_origin(), ..*lane }).collect(),
+        );
         let to_position = |lane: Lane| {
             let positions = origins.iter().filter_map(|origin| stored.get(&Lane { origin: *origin, ..lane }));
             let last_commit = positions.max_by_key(|position| position.committed_ms)?;
-            Some((lane, v1::CommittedLane { next: self.topic_offset(lane, &cursor).0, ..last_commit.clone() }))
+            Some((
+                lane,
+                v1::CommittedLane { next: self.topic_offset(lane, &cursor).0, ..last_commit.clone() },
+            ))
         };
         lanes.into_iter().filter_map(to_position).collect()
     }
@@ -81,7 +95,8 @@ mod tests {
     }
 
     fn committed(positions: Vec<(Lane, Offset)>) -> BTreeMap<Lane, v1::CommittedLane> {
-        let to_committed = |(lane, next): (Lane, Offset)| (lane, v1::CommittedLane { next: next.0, ..Default::default() });
+        let to_committed =
+            |(lane, next): (Lane, Offset)| (lane, v1::CommittedLane { next: next.0, ..Default::default() });
         positions.into_iter().map(to_committed).collect()
     }
 
@@ -99,6 +114,9 @@ mod tests {
         let (stream, lane) = moved_stream();
         let stored = committed(vec![(Lane { origin: REMOTE_ORIGIN, ..lane }, Offset(14))]);
         assert_eq!(stream.topic_positions(stored)[&lane].next, 10);
-        assert_eq!([-1, 0, 1, 2].map(|epoch| stream.limit_to_epoch(lane, Offset(14), epoch).0), [14, 14, 10, 14]);
+        assert_eq!(
+            [-1, 0, 1, 2].map(|epoch| stream.limit_to_epoch(lane, Offset(14), epoch).0),
+            [14, 14, 10, 14]
+        );
     }
 }

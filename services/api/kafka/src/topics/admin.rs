@@ -108,7 +108,8 @@ async fn create_topic<C: Caller>(
     if let Some(timeout_ms) = timeout_ms {
         let v1::KafkaDefaults { home_topics, automatic_failover, .. } = caller.defaults();
         let home = home_topics.then(|| v1::HomeSettings { region: String::new(), automatic_failover });
-        let (stream, settings) = (Some(stream_ref(name)), Some(v1::StreamSettings { home, ..settings.clone() }));
+        let (stream, settings) =
+            (Some(stream_ref(name)), Some(v1::StreamSettings { home, ..settings.clone() }));
         let request = v1::CreateStreamRequest { stream, settings, timeout_ms };
         let response = caller.call_rpc(request).await.map_err(TopicError::from_settings_error)?;
         if !response.created {

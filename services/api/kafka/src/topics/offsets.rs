@@ -256,9 +256,10 @@ fn epoch_end(
         // because resuming from such a client's offsets skips no events.
         0 => Some((0, extent.end_offset)),
         // The client last read before the home moved. If it read past a forced cut, it sees that the log was truncated.
-        earlier_epoch @ 1.. if earlier_epoch < epoch && topic.stream().home.is_some() => {
-            Some((earlier_epoch, topic.stream().limit_to_epoch(lane, Offset(i64::MAX.cast_unsigned()), earlier_epoch)))
-        }
+        earlier_epoch @ 1.. if earlier_epoch < epoch && topic.stream().home.is_some() => Some((
+            earlier_epoch,
+            topic.stream().limit_to_epoch(lane, Offset(i64::MAX.cast_unsigned()), earlier_epoch),
+        )),
         // The client last read before the region was restored. Those events are in other lanes, so the client continues
         // at the start of the current lane.
         earlier_epoch @ 1.. if earlier_epoch < epoch => Some((earlier_epoch, extent.start_offset)),

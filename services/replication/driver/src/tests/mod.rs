@@ -15,9 +15,12 @@ use meridian_types::{
 };
 
 use super::*;
-use meridian_metadata::placement::{Bootstrap, ElectedLeader, JoinRequest, Placement, PlacementChange, ShardRow};
+use meridian_metadata::placement::{
+    Bootstrap, ElectedLeader, JoinRequest, Placement, PlacementChange, ShardRow,
+};
 
-const TEST_CLUSTER_UUID: meridian_types::ClusterUuid = meridian_types::ClusterUuid(uuid::Uuid::from_u128(0xC1));
+const TEST_CLUSTER_UUID: meridian_types::ClusterUuid =
+    meridian_types::ClusterUuid(uuid::Uuid::from_u128(0xC1));
 
 fn disk_uuid(node: u32) -> meridian_types::DiskUuid {
     meridian_types::DiskUuid(uuid::Uuid::from_u128(0xD0 + u128::from(node)))

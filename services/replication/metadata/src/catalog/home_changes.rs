@@ -25,7 +25,10 @@ fn home_error(message: String) -> CatalogError {
 }
 
 /// Iterates over the regions that can be a stream's home, in id order.
-pub fn possible_homes<'a>(catalog: &'a Catalog, stream: &StreamRow) -> impl Iterator<Item = &'a Arc<RegionRow>> + use<'a> {
+pub fn possible_homes<'a>(
+    catalog: &'a Catalog,
+    stream: &StreamRow,
+) -> impl Iterator<Item = &'a Arc<RegionRow>> + use<'a> {
     let shard = ShardNo(stream.shards.map_or(0, |shards| shards.first));
     catalog.active_regions().filter(move |region| {
         catalog.membership(region.id, shard) == Some(Membership::Active)
@@ -45,7 +48,11 @@ pub fn failover_voters(catalog: &Catalog) -> impl Iterator<Item = &Arc<RegionRow
 ///
 /// # Errors
 /// The region is not an active region of the stream.
-pub fn check_home_region<'a>(catalog: &'a Catalog, stream: &StreamRow, name: &str) -> Result<&'a Arc<RegionRow>, CatalogError> {
+pub fn check_home_region<'a>(
+    catalog: &'a Catalog,
+    stream: &StreamRow,
+    name: &str,
+) -> Result<&'a Arc<RegionRow>, CatalogError> {
     possible_homes(catalog, stream).find(|region| region.name.as_str() == name).ok_or_else(|| {
         home_error(format!(
             "region {name} cannot be the home of stream {}: it is not an active region of the stream; choose one of: {}",
@@ -67,9 +74,14 @@ fn check_automatic_failover(catalog: &Catalog, is_enabled: bool) -> Result<(), C
 }
 
 /// Checks that a stream's home, and the region to which it is moving, are among the `regions` that stay.
-pub(super) fn check_keeps_home(catalog: &Catalog, stream: &StreamRow, regions: &BTreeSet<RegionId>) -> Result<(), CatalogError> {
+pub(super) fn check_keeps_home(
+    catalog: &Catalog,
+    stream: &StreamRow,
+    regions: &BTreeSet<RegionId>,
+) -> Result<(), CatalogError> {
     let Some(home) = catalog.homes.get(stream.id) else { return Ok(()) };
-    let needed = [home.origin.region].into_iter().chain(home.pending_move.map(|pending_move| pending_move.to));
+    let needed =
+        [home.origin.region].into_iter().chain(home.pending_move.map(|pending_move| pending_move.to));
     match needed.filter(|id| !regions.contains(id)).find_map(|id| catalog.region(id)) {
         Some(region) => Err(home_error(format!(
             "cannot remove region {0} from stream {1}: it is the stream's home. Move the home first, with `meridian \
@@ -81,7 +93,11 @@ pub(super) fn check_keeps_home(catalog: &Catalog, stream: &StreamRow, regions: &
 }
 
 /// Makes a home stream of the stream that `outcome` has created, or checks that an existing stream is one.
-pub(super) fn add_home(catalog: &mut Catalog, outcome: &Outcome, settings: &v1::HomeSettings) -> Result<(), CatalogError> {
+pub(super) fn add_home(
+    catalog: &mut Catalog,
+    outcome: &Outcome,
+    settings: &v1::HomeSettings,
+) -> Result<(), CatalogError> {
     let Outcome::StreamCreated { stream, created } = outcome else { return Ok(()) };
     if *created {
         let origin = check_home_region(catalog, stream, &settings.region)?.origin();
@@ -106,7 +122,9 @@ fn store(catalog: &mut Catalog, stream: StreamId, home: StreamHome) {
 /// # Errors
 /// The stream does not exist, or is not a home stream.
 pub fn require_home(catalog: &Catalog, id: StreamId) -> Result<(Arc<StreamRow>, StreamHome), CatalogError> {
-    let stream = catalog.stream(id).ok_or_else(|| catalog_error(Code::StreamNotFound, format!("stream {id} does not exist")))?;
+    let stream = catalog
+        .stream(id)
+        .ok_or_else(|| catalog_error(Code::StreamNotFound, format!("stream {id} does not exist")))?;
     let home = catalog.homes.get(id).ok_or_else(|| {
         home_error(format!(
             "stream {} has no home, because every region writes to it; a home stream is created with `meridian stream \
@@ -130,7 +148,9 @@ pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, no
             changed
         }
         Some(HomeChange::SetKafkaDefaults(row)) => set_kafka_defaults(catalog, row)?,
-        Some(HomeChange::CreateStream(_)) | None => return Err(malformed_error("the command contains no change of a home")),
+        Some(HomeChange::CreateStream(_)) | None => {
+            return Err(malformed_error("the command contains no change of a home"));
+        }
     };
     Ok(Outcome::HomesChanged(changed))
 }
@@ -138,13 +158,18 @@ pub(super) fn change_homes(catalog: &mut Catalog, change: Option<HomeChange>, no
 fn begin_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result<bool, CatalogError> {
     let (stream, mut home) = require_home(catalog, StreamId(begin.stream_id))?;
     let requested = Move { to: RegionId(to_u16("region", begin.region)?), is_forced: begin.forced };
-    if begin.revision.is_some_and(|revision| revision != home.revision) || home.pending_move == Some(requested) {
+    if begin.revision.is_some_and(|revision| revision != home.revision)
+        || home.pending_move == Some(requested)
+    {
         return Ok(false);
     }
-    let name_of = |id: RegionId| catalog.region(id).map_or_else(|| id.to_string(), |region| region.name.to_string());
+    let name_of =
+        |id: RegionId| catalog.region(id).map_or_else(|| id.to_string(), |region| region.name.to_string());
     check_home_region(catalog, &stream, &name_of(requested.to))?;
     // A move to the current home only appends late events, which the requested move also does.
-    if let Some(other) = home.pending_move.filter(|other| other.to != home.origin.region && !requested.is_forced) {
+    if let Some(other) =
+        home.pending_move.filter(|other| other.to != home.origin.region && !requested.is_forced)
+    {
         return Err(home_error(format!(
             "the home of stream {} is already moving to region {}; wait for that move, or replace it with --force",
             stream.name,
@@ -152,7 +177,10 @@ fn begin_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result<bool
         )));
     }
     if home.term == u16::MAX {
-        let message = format!("the home of stream {} has moved too often; copy its events to a new stream", stream.name);
+        let message = format!(
+            "the home of stream {} has moved too often; copy its events to a new stream",
+            stream.name
+        );
         return Err(home_error(message));
     }
     home.begin_move(requested);
@@ -162,12 +190,17 @@ fn begin_move(catalog: &mut Catalog, begin: v1::CatalogBeginMove) -> Result<bool
 
 fn end_move(catalog: &mut Catalog, end: &v1::CatalogEndMove, now: Timestamp) -> Result<bool, CatalogError> {
     let (stream, mut home) = require_home(catalog, StreamId(end.stream_id))?;
-    let Some(pending_move) = home.pending_move.filter(|_| home.revision == end.revision) else { return Ok(false) };
+    let Some(pending_move) = home.pending_move.filter(|_| home.revision == end.revision) else {
+        return Ok(false);
+    };
     match possible_homes(catalog, &stream).find(|region| region.id == pending_move.to) {
         Some(region) if !end.ends.is_empty() => {
             let ends = parse_cursor(&end.ends)?;
             if ends.stream != stream.id || ends.lanes().any(|(lane, _)| lane.partition.0 >= PARTITIONS) {
-                return Err(malformed_error(format!("the end offsets are not those of stream {}", stream.name)));
+                return Err(malformed_error(format!(
+                    "the end offsets are not those of stream {}",
+                    stream.name
+                )));
             }
             home.finish_move(region.origin(), &ends, now);
         }
@@ -180,13 +213,18 @@ fn end_move(catalog: &mut Catalog, end: &v1::CatalogEndMove, now: Timestamp) -> 
 fn set_kafka_defaults(catalog: &mut Catalog, row: v1::CatalogKafkaDefaults) -> Result<bool, CatalogError> {
     let (tenant, defaults) = (TenantId(row.tenant_id), row.defaults.unwrap_or_default());
     if tenant == TenantId::SYSTEM || catalog.tenant(tenant).is_none() {
-        return Err(catalog_error(Code::TenantNotFound, format!("tenant {tenant} does not exist, or is the system tenant")));
+        return Err(catalog_error(
+            Code::TenantNotFound,
+            format!("tenant {tenant} does not exist, or is the system tenant"),
+        ));
     }
     if defaults == catalog.homes.kafka_defaults(tenant).unwrap_or_default() {
         return Ok(false);
     }
     if defaults.automatic_failover && !defaults.home_topics {
-        return Err(malformed_error("automatic failover applies only to home streams; make new topics home streams too"));
+        return Err(malformed_error(
+            "automatic failover applies only to home streams; make new topics home streams too",
+        ));
     }
     check_automatic_failover(catalog, defaults.automatic_failover)?;
     if defaults == v1::KafkaDefaults::default() {

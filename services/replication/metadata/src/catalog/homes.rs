@@ -85,7 +85,9 @@ fn home_to_wire(stream: StreamId, home: &StreamHome) -> v1::CatalogHome {
 }
 
 fn home_from_wire(home: &v1::CatalogHome) -> Result<StreamHome, CatalogError> {
-    let origin = |origin: Option<&v1::Origin>| parse_origin(origin).map_err(|error| malformed_error(error.to_string()));
+    let origin = |origin: Option<&v1::Origin>| {
+        parse_origin(origin).map_err(|error| malformed_error(error.to_string()))
+    };
     let segment = |segment: &v1::CatalogSegment| {
         Ok(Segment {
             origin: origin(segment.origin.as_ref())?,
@@ -94,7 +96,9 @@ fn home_from_wire(home: &v1::CatalogHome) -> Result<StreamHome, CatalogError> {
                 WireKind::Planned => SegmentKind::Planned,
                 WireKind::Forced => SegmentKind::Forced,
                 WireKind::Late => SegmentKind::Late,
-                WireKind::Unspecified => return Err(malformed_error("a home stream's segment has an unknown kind")),
+                WireKind::Unspecified => {
+                    return Err(malformed_error("a home stream's segment has an unknown kind"));
+                }
             },
             ends: segment.ends.iter().copied().map(Offset).collect(),
             ended_at: Timestamp(segment.ended_at_ms),

@@ -30,14 +30,23 @@ fn apply(catalog: &mut Catalog, change: Change) -> Result<Outcome, String> {
     reply.map_err(|error| error.message)
 }
 
-fn create(catalog: &mut Catalog, region: &str, automatic_failover: bool, regions: &[&str]) -> Result<StreamId, String> {
+fn create(
+    catalog: &mut Catalog,
+    region: &str,
+    automatic_failover: bool,
+    regions: &[&str],
+) -> Result<StreamId, String> {
     let settings = v1::StreamSettings {
         partitions: 2,
         home: Some(v1::HomeSettings { region: region.to_owned(), automatic_failover }),
         regions: Some(v1::StreamRegions { names: regions.iter().map(ToString::to_string).collect() }),
         ..Default::default()
     };
-    let create = v1::CatalogCreateHomeStream { tenant_id: TenantId::DEFAULT.0, name: "orders".to_owned(), settings: Some(settings) };
+    let create = v1::CatalogCreateHomeStream {
+        tenant_id: TenantId::DEFAULT.0,
+        name: "orders".to_owned(),
+        settings: Some(settings),
+    };
     match apply(catalog, Change::home(HomeChange::CreateStream(create)))? {
         Outcome::StreamCreated { stream, .. } => Ok(stream.id),
         other => panic!("{other:?}"),
@@ -68,7 +77,11 @@ fn home(catalog: &Catalog, stream: StreamId) -> StreamHome {
 fn home_must_be_a_region_of_the_stream() {
     let mut catalog = catalog_with(3);
     for (region, regions) in [("mars", &[][..]), ("us", &["eu", "uk"])] {
-        assert!(create(&mut catalog, region, false, regions).unwrap_err().contains("cannot be the home of stream orders"));
+        assert!(
+            create(&mut catalog, region, false, regions)
+                .unwrap_err()
+                .contains("cannot be the home of stream orders")
+        );
     }
     let stream = create(&mut catalog, "eu", false, &["eu", "uk"]).unwrap();
     assert!(begin(&mut catalog, stream, US, true).unwrap_err().contains("choose one of: eu"));
@@ -105,7 +118,10 @@ fn only_a_forced_move_replaces_another_move() {
 
     assert!(end(&mut catalog, stream, replaced_revision + 1, Some(7)));
     let moved = home(&catalog, stream);
-    assert_eq!((moved.origin, moved.term, moved.segments[0].kind), (Origin::first(UK), 2, SegmentKind::Forced));
+    assert_eq!(
+        (moved.origin, moved.term, moved.segments[0].kind),
+        (Origin::first(UK), 2, SegmentKind::Forced)
+    );
     assert_eq!(moved.end_of_term(Partition(1), 1), Some(Offset(7)));
     // An application repeats its original request at every start.
     assert_eq!(create(&mut catalog, "us", false, &[]), Ok(stream));
@@ -118,7 +134,10 @@ fn cancelled_move_keeps_the_home_and_its_term() {
     let stream = create(&mut catalog, "us", false, &[]).unwrap();
     begin(&mut catalog, stream, EU, false).unwrap();
     assert!(end(&mut catalog, stream, 1, None));
-    assert_eq!(home(&catalog, stream), StreamHome { revision: 2, ..StreamHome::new(Origin::first(US), false) });
+    assert_eq!(
+        home(&catalog, stream),
+        StreamHome { revision: 2, ..StreamHome::new(Origin::first(US), false) }
+    );
 }
 
 #[test]

@@ -8,6 +8,8 @@ mod audit;
 mod billing;
 #[path = "deletions_tests.rs"]
 mod deletions;
+#[path = "homes_tests.rs"]
+mod homes_tests;
 #[path = "restore_tests.rs"]
 mod region_restore;
 #[path = "removal_tests.rs"]
@@ -16,8 +18,6 @@ mod removal;
 mod retention;
 #[path = "schemas_tests.rs"]
 mod schema_registry;
-#[path = "homes_tests.rs"]
-mod homes_tests;
 #[path = "shard_set_tests.rs"]
 mod shard_sets;
 

@@ -93,7 +93,11 @@ impl<M: StateMachine> GroupHandle<M> {
 
     /// Returns those of `nodes` that `observer`, which may be the local node, can reach. Returns `None` if `observer`
     /// does not respond.
-    pub async fn nodes_reachable_from(&self, observer: NodeId, nodes: BTreeSet<NodeId>) -> Option<Vec<NodeId>> {
+    pub async fn nodes_reachable_from(
+        &self,
+        observer: NodeId,
+        nodes: BTreeSet<NodeId>,
+    ) -> Option<Vec<NodeId>> {
         let task = self.run_on_runtime(move |shared| async move {
             if observer == shared.config.node {
                 return Some(shared.probe_nodes(&nodes, PROBE_TIMEOUT).await);

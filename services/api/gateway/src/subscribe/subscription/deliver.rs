@@ -11,8 +11,8 @@ use tokio::sync::mpsc::Permit;
 use tokio::time::Instant;
 use v1::subscribe_response::Response as ResponseKind;
 
-use super::key_scan::KeyIndex;
 use super::home::HomeState;
+use super::key_scan::KeyIndex;
 use super::{CloseReason, Subscription, saturating_i64};
 use crate::gateway::quota_table::limit::LimitKind;
 use crate::quotas::accounting::charge_for_read;
@@ -173,8 +173,13 @@ impl Subscription {
     ) -> Result<(), CloseReason> {
         let mut tracker = DeliveryTracker::new(lane, self.format.min_event_time(), self.gateway.traces());
         // Other readers may have received these batches before they became late.
-        let may_be_late = |state: &HomeState| lane.origin != state.home.origin || state.home.ordered_end(lane.partition, lane.origin) > Offset::ZERO;
-        let is_shared = self.key_index.is_none() && !self.home_state.as_ref().is_some_and(may_be_late) && self.stream_readers.should_share_responses();
+        let may_be_late = |state: &HomeState| {
+            lane.origin != state.home.origin
+                || state.home.ordered_end(lane.partition, lane.origin) > Offset::ZERO
+        };
+        let is_shared = self.key_index.is_none()
+            && !self.home_state.as_ref().is_some_and(may_be_late)
+            && self.stream_readers.should_share_responses();
         let cache_key =
             self.format.shareable_response_form().filter(|_| is_shared).map(|cache_key| (lane, cache_key));
         let mut selections = selections.into_iter();
@@ -367,7 +372,9 @@ impl Subscription {
             (Ok(Some((mut stored, mut end, permit))), _) => {
                 self.pending_repairs.clear(lane);
                 if self.home_state.is_some() {
-                    let Some(span_end) = Box::pin(self.restrict_to_home_order(lane, &mut stored, end)).await? else {
+                    let Some(span_end) =
+                        Box::pin(self.restrict_to_home_order(lane, &mut stored, end)).await?
+                    else {
                         self.plan.requeue(lane);
                         return Ok(None);
                     };

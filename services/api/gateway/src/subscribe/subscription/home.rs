@@ -9,7 +9,9 @@ use meridian_wire::{ApiError, Reason};
 
 use super::Subscription;
 use crate::late_events::mark_late;
-use crate::subscribe::home_order::{abort_late_transactions, position_past_cut, readable_span, truncate_to_span};
+use crate::subscribe::home_order::{
+    abort_late_transactions, position_past_cut, readable_span, truncate_to_span,
+};
 
 /// A subscription's view of a home stream.
 pub(super) struct HomeState {
@@ -30,7 +32,9 @@ impl Subscription {
     pub(super) fn refresh_home(&mut self) -> Result<(), ApiError> {
         let Some(state) = &mut self.home_state else { return Ok(()) };
         let catalog = self.gateway.catalog().state();
-        let (Some(home), Some(row)) = (catalog.homes().get(self.stream), catalog.stream(self.stream)) else { return Ok(()) };
+        let (Some(home), Some(row)) = (catalog.homes().get(self.stream), catalog.stream(self.stream)) else {
+            return Ok(());
+        };
         state.has_grown = !row.past_partition_counts.is_empty();
         if home.term != state.home.term {
             state.home = home.clone();
@@ -79,7 +83,12 @@ impl Subscription {
         let own_partition = state.is_ordered.then_some(lane.partition);
         let span = readable_span(&state.home, self.plan.cursor(), lane, own_partition)?;
         if state.is_ordered && state.has_grown && span.segment_index > state.finished_segments {
-            readable_span(&state.home, self.plan.cursor(), lane, self.plan.partitions(lane.origin).map(Partition))?;
+            readable_span(
+                &state.home,
+                self.plan.cursor(),
+                lane,
+                self.plan.partitions(lane.origin).map(Partition),
+            )?;
             state.finished_segments = span.segment_index;
         }
         Some(span)
@@ -98,7 +107,9 @@ impl Subscription {
     ) -> Result<Option<Offset>, ApiError> {
         // The home may have moved during the read.
         self.refresh_home()?;
-        let Some(home) = self.home_state.as_ref().map(|state| state.home.clone()) else { return Ok(Some(end)) };
+        let Some(home) = self.home_state.as_ref().map(|state| state.home.clone()) else {
+            return Ok(Some(end));
+        };
         let Some(span) = self.readable_span(lane) else { return Ok(None) };
         let end = truncate_to_span(&span, self.plan.cursor().next(lane.origin, lane.partition), batches, end);
         if span.is_late {

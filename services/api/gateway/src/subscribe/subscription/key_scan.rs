@@ -264,7 +264,8 @@ impl KeyScanner {
             }
             to_read_committed_view((batches, end))
         };
-        let read_committed_batches = || read_in_region(gateway.reads(), lane, from, max_bytes).map_ok(to_view);
+        let read_committed_batches =
+            || read_in_region(gateway.reads(), lane, from, max_bytes).map_ok(to_view);
         read_with_permit(&gateway.budgets().delivery_memory, max_bytes, read_committed_batches).await
     }
 }

@@ -147,7 +147,12 @@ impl<C: Caller> ResponseBuilder<'_, C> {
                 match topic.as_ref().map(|topic| (topic, topic.lane(partition.partition))) {
                     Some((topic, Some(lane))) => {
                         let lanes = streams.entry(topic.stream().name.clone()).or_default();
-                        lanes.extend(topic.stream().stored_lanes(lane).map(|lane| (lane, (partition, topic.leader_epoch()))));
+                        lanes.extend(
+                            topic
+                                .stream()
+                                .stored_lanes(lane)
+                                .map(|lane| (lane, (partition, topic.leader_epoch()))),
+                        );
                     }
                     Some(_) => self.set_error(partition, ResponseError::UnknownTopicOrPartition.into()),
                     None => self.set_error(partition, ResponseError::UnknownTopicId.into()),
@@ -262,7 +267,10 @@ impl<C: Caller> ResponseBuilder<'_, C> {
             let lane = leased.lane.and_then(|lane| Lane::try_from(&lane).ok());
             let partition_record = lane.zip(leased.event).and_then(|(lane, event)| {
                 let offset = view.as_ref()?.event_offset(lane, meridian_types::Offset(event.offset))?.0;
-                Some((lanes.get(&lane)?, LeasedRecord::new(v1::StoredEvent { offset, ..event }, leased.tries)))
+                Some((
+                    lanes.get(&lane)?,
+                    LeasedRecord::new(v1::StoredEvent { offset, ..event }, leased.tries),
+                ))
             });
             // Add an event's size even if the event does not fit, so that no later, smaller event is delivered ahead
             // of it.

@@ -110,7 +110,8 @@ async fn describe_offsets<C: Caller>(
         let partitions = partitions.into_iter().map(|partition| {
             let lane = topic.as_ref().and_then(|topic| topic.lane(partition));
             let start_offset = topic.as_ref().zip(cursor.as_ref()).zip(lane);
-            let start_offset = start_offset.map(|((topic, cursor), lane)| topic.stream().topic_offset(lane, cursor));
+            let start_offset =
+                start_offset.map(|((topic, cursor), lane)| topic.stream().topic_offset(lane, cursor));
             DescribeShareGroupOffsetsResponsePartition::default()
                 .with_partition_index(partition)
                 .with_start_offset(

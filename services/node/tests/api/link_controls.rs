@@ -21,13 +21,14 @@ async fn link_from_us(eu: &TestNode) -> v1::Link {
     response.inbound.into_iter().find(|link| link.origin == "us").unwrap_or_default()
 }
 
-async fn pause(eu: &TestNode) {
+/// Pauses the link from us to eu, and waits until the pause is in effect.
+pub async fn pause(eu: &TestNode) {
     update(eu, LinkUpdate { paused: Some(true), ..LinkUpdate::default() }).await;
     wait_until("the link is paused", async || link_from_us(eu).await.control() == link::Control::Paused)
         .await;
 }
 
-async fn resume(eu: &TestNode) {
+pub async fn resume(eu: &TestNode) {
     update(eu, LinkUpdate { paused: Some(false), ..LinkUpdate::default() }).await;
 }
 

@@ -16,6 +16,7 @@ mod extra_listeners;
 mod flood;
 mod forwarding;
 mod groups;
+mod homes;
 mod kafka;
 mod kafka_client;
 mod kafka_groups;

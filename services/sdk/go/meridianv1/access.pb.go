@@ -287,7 +287,9 @@ type Tenant struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The regions that store the tenant's data, or once did. Empty if the tenant is not restricted.
-	Regions       []*StreamRegion `protobuf:"bytes,50,rep,name=regions,proto3" json:"regions,omitempty"`
+	Regions []*StreamRegion `protobuf:"bytes,50,rep,name=regions,proto3" json:"regions,omitempty"`
+	// Unset if the tenant has none.
+	KafkaDefaults *KafkaDefaults `protobuf:"bytes,55,opt,name=kafka_defaults,json=kafkaDefaults,proto3" json:"kafka_defaults,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -336,6 +338,177 @@ func (x *Tenant) GetRegions() []*StreamRegion {
 	return nil
 }
 
+func (x *Tenant) GetKafkaDefaults() *KafkaDefaults {
+	if x != nil {
+		return x.KafkaDefaults
+	}
+	return nil
+}
+
+// Defaults for the topics and consumer groups that Kafka clients create.
+type KafkaDefaults struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A new topic is a home stream, whose first home is the region in which it is created.
+	HomeTopics bool `protobuf:"varint,1,opt,name=home_topics,json=homeTopics,proto3" json:"home_topics,omitempty"`
+	// These topics have `HomeSettings.automatic_failover`. Requires `home_topics`.
+	AutomaticFailover bool `protobuf:"varint,2,opt,name=automatic_failover,json=automaticFailover,proto3" json:"automatic_failover,omitempty"`
+	// A new consumer group is global.
+	GlobalGroups  bool `protobuf:"varint,3,opt,name=global_groups,json=globalGroups,proto3" json:"global_groups,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KafkaDefaults) Reset() {
+	*x = KafkaDefaults{}
+	mi := &file_meridian_v1_access_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KafkaDefaults) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KafkaDefaults) ProtoMessage() {}
+
+func (x *KafkaDefaults) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_access_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KafkaDefaults.ProtoReflect.Descriptor instead.
+func (*KafkaDefaults) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *KafkaDefaults) GetHomeTopics() bool {
+	if x != nil {
+		return x.HomeTopics
+	}
+	return false
+}
+
+func (x *KafkaDefaults) GetAutomaticFailover() bool {
+	if x != nil {
+		return x.AutomaticFailover
+	}
+	return false
+}
+
+func (x *KafkaDefaults) GetGlobalGroups() bool {
+	if x != nil {
+		return x.GlobalGroups
+	}
+	return false
+}
+
+// Request message for `SetKafkaDefaults`.
+type SetKafkaDefaultsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the tenant. If empty, the principal's default tenant is used.
+	Tenant        string         `protobuf:"bytes,1,opt,name=tenant,proto3" json:"tenant,omitempty"`
+	Defaults      *KafkaDefaults `protobuf:"bytes,2,opt,name=defaults,proto3" json:"defaults,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetKafkaDefaultsRequest) Reset() {
+	*x = SetKafkaDefaultsRequest{}
+	mi := &file_meridian_v1_access_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetKafkaDefaultsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetKafkaDefaultsRequest) ProtoMessage() {}
+
+func (x *SetKafkaDefaultsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_access_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetKafkaDefaultsRequest.ProtoReflect.Descriptor instead.
+func (*SetKafkaDefaultsRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *SetKafkaDefaultsRequest) GetTenant() string {
+	if x != nil {
+		return x.Tenant
+	}
+	return ""
+}
+
+func (x *SetKafkaDefaultsRequest) GetDefaults() *KafkaDefaults {
+	if x != nil {
+		return x.Defaults
+	}
+	return nil
+}
+
+// Response message for `SetKafkaDefaults`.
+type SetKafkaDefaultsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// False if the tenant already had these defaults.
+	Changed       bool `protobuf:"varint,1,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetKafkaDefaultsResponse) Reset() {
+	*x = SetKafkaDefaultsResponse{}
+	mi := &file_meridian_v1_access_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetKafkaDefaultsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetKafkaDefaultsResponse) ProtoMessage() {}
+
+func (x *SetKafkaDefaultsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_access_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetKafkaDefaultsResponse.ProtoReflect.Descriptor instead.
+func (*SetKafkaDefaultsResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *SetKafkaDefaultsResponse) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
 // Request message for `SetTenantRegions`.
 type SetTenantRegionsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -349,7 +522,7 @@ type SetTenantRegionsRequest struct {
 
 func (x *SetTenantRegionsRequest) Reset() {
 	*x = SetTenantRegionsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[5]
+	mi := &file_meridian_v1_access_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -361,7 +534,7 @@ func (x *SetTenantRegionsRequest) String() string {
 func (*SetTenantRegionsRequest) ProtoMessage() {}
 
 func (x *SetTenantRegionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[5]
+	mi := &file_meridian_v1_access_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -374,7 +547,7 @@ func (x *SetTenantRegionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTenantRegionsRequest.ProtoReflect.Descriptor instead.
 func (*SetTenantRegionsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{5}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SetTenantRegionsRequest) GetName() string {
@@ -400,7 +573,7 @@ type SetTenantRegionsResponse struct {
 
 func (x *SetTenantRegionsResponse) Reset() {
 	*x = SetTenantRegionsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[6]
+	mi := &file_meridian_v1_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -412,7 +585,7 @@ func (x *SetTenantRegionsResponse) String() string {
 func (*SetTenantRegionsResponse) ProtoMessage() {}
 
 func (x *SetTenantRegionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[6]
+	mi := &file_meridian_v1_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -425,7 +598,7 @@ func (x *SetTenantRegionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTenantRegionsResponse.ProtoReflect.Descriptor instead.
 func (*SetTenantRegionsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{6}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{9}
 }
 
 // Request message for `CreateTenant`.
@@ -438,7 +611,7 @@ type CreateTenantRequest struct {
 
 func (x *CreateTenantRequest) Reset() {
 	*x = CreateTenantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[7]
+	mi := &file_meridian_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -450,7 +623,7 @@ func (x *CreateTenantRequest) String() string {
 func (*CreateTenantRequest) ProtoMessage() {}
 
 func (x *CreateTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[7]
+	mi := &file_meridian_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -463,7 +636,7 @@ func (x *CreateTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTenantRequest.ProtoReflect.Descriptor instead.
 func (*CreateTenantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{7}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CreateTenantRequest) GetName() string {
@@ -484,7 +657,7 @@ type CreateTenantResponse struct {
 
 func (x *CreateTenantResponse) Reset() {
 	*x = CreateTenantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[8]
+	mi := &file_meridian_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -496,7 +669,7 @@ func (x *CreateTenantResponse) String() string {
 func (*CreateTenantResponse) ProtoMessage() {}
 
 func (x *CreateTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[8]
+	mi := &file_meridian_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -509,7 +682,7 @@ func (x *CreateTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTenantResponse.ProtoReflect.Descriptor instead.
 func (*CreateTenantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{8}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CreateTenantResponse) GetCreated() bool {
@@ -532,7 +705,7 @@ type ListTenantsRequest struct {
 
 func (x *ListTenantsRequest) Reset() {
 	*x = ListTenantsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[9]
+	mi := &file_meridian_v1_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -544,7 +717,7 @@ func (x *ListTenantsRequest) String() string {
 func (*ListTenantsRequest) ProtoMessage() {}
 
 func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[9]
+	mi := &file_meridian_v1_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -557,7 +730,7 @@ func (x *ListTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListTenantsRequest) GetPageSize() uint32 {
@@ -586,7 +759,7 @@ type ListTenantsResponse struct {
 
 func (x *ListTenantsResponse) Reset() {
 	*x = ListTenantsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[10]
+	mi := &file_meridian_v1_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -598,7 +771,7 @@ func (x *ListTenantsResponse) String() string {
 func (*ListTenantsResponse) ProtoMessage() {}
 
 func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[10]
+	mi := &file_meridian_v1_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -611,7 +784,7 @@ func (x *ListTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListTenantsResponse) GetTenants() []*Tenant {
@@ -638,7 +811,7 @@ type DeleteTenantRequest struct {
 
 func (x *DeleteTenantRequest) Reset() {
 	*x = DeleteTenantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[11]
+	mi := &file_meridian_v1_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -650,7 +823,7 @@ func (x *DeleteTenantRequest) String() string {
 func (*DeleteTenantRequest) ProtoMessage() {}
 
 func (x *DeleteTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[11]
+	mi := &file_meridian_v1_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -663,7 +836,7 @@ func (x *DeleteTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTenantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{11}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DeleteTenantRequest) GetName() string {
@@ -684,7 +857,7 @@ type DeleteTenantResponse struct {
 
 func (x *DeleteTenantResponse) Reset() {
 	*x = DeleteTenantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[12]
+	mi := &file_meridian_v1_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -696,7 +869,7 @@ func (x *DeleteTenantResponse) String() string {
 func (*DeleteTenantResponse) ProtoMessage() {}
 
 func (x *DeleteTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[12]
+	mi := &file_meridian_v1_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -709,7 +882,7 @@ func (x *DeleteTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTenantResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTenantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DeleteTenantResponse) GetDeleted() bool {
@@ -733,7 +906,7 @@ type ServiceAccount struct {
 
 func (x *ServiceAccount) Reset() {
 	*x = ServiceAccount{}
-	mi := &file_meridian_v1_access_proto_msgTypes[13]
+	mi := &file_meridian_v1_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -745,7 +918,7 @@ func (x *ServiceAccount) String() string {
 func (*ServiceAccount) ProtoMessage() {}
 
 func (x *ServiceAccount) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[13]
+	mi := &file_meridian_v1_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -758,7 +931,7 @@ func (x *ServiceAccount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ServiceAccount.ProtoReflect.Descriptor instead.
 func (*ServiceAccount) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ServiceAccount) GetName() string {
@@ -798,7 +971,7 @@ type CreateServiceAccountRequest struct {
 
 func (x *CreateServiceAccountRequest) Reset() {
 	*x = CreateServiceAccountRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[14]
+	mi := &file_meridian_v1_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -810,7 +983,7 @@ func (x *CreateServiceAccountRequest) String() string {
 func (*CreateServiceAccountRequest) ProtoMessage() {}
 
 func (x *CreateServiceAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[14]
+	mi := &file_meridian_v1_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -823,7 +996,7 @@ func (x *CreateServiceAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateServiceAccountRequest.ProtoReflect.Descriptor instead.
 func (*CreateServiceAccountRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CreateServiceAccountRequest) GetName() string {
@@ -858,7 +1031,7 @@ type CreateServiceAccountResponse struct {
 
 func (x *CreateServiceAccountResponse) Reset() {
 	*x = CreateServiceAccountResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[15]
+	mi := &file_meridian_v1_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -870,7 +1043,7 @@ func (x *CreateServiceAccountResponse) String() string {
 func (*CreateServiceAccountResponse) ProtoMessage() {}
 
 func (x *CreateServiceAccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[15]
+	mi := &file_meridian_v1_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -883,7 +1056,7 @@ func (x *CreateServiceAccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateServiceAccountResponse.ProtoReflect.Descriptor instead.
 func (*CreateServiceAccountResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CreateServiceAccountResponse) GetChanged() bool {
@@ -906,7 +1079,7 @@ type ListServiceAccountsRequest struct {
 
 func (x *ListServiceAccountsRequest) Reset() {
 	*x = ListServiceAccountsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[16]
+	mi := &file_meridian_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -918,7 +1091,7 @@ func (x *ListServiceAccountsRequest) String() string {
 func (*ListServiceAccountsRequest) ProtoMessage() {}
 
 func (x *ListServiceAccountsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[16]
+	mi := &file_meridian_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -931,7 +1104,7 @@ func (x *ListServiceAccountsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServiceAccountsRequest.ProtoReflect.Descriptor instead.
 func (*ListServiceAccountsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *ListServiceAccountsRequest) GetPageSize() uint32 {
@@ -960,7 +1133,7 @@ type ListServiceAccountsResponse struct {
 
 func (x *ListServiceAccountsResponse) Reset() {
 	*x = ListServiceAccountsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[17]
+	mi := &file_meridian_v1_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -972,7 +1145,7 @@ func (x *ListServiceAccountsResponse) String() string {
 func (*ListServiceAccountsResponse) ProtoMessage() {}
 
 func (x *ListServiceAccountsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[17]
+	mi := &file_meridian_v1_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -985,7 +1158,7 @@ func (x *ListServiceAccountsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListServiceAccountsResponse.ProtoReflect.Descriptor instead.
 func (*ListServiceAccountsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ListServiceAccountsResponse) GetServiceAccounts() []*ServiceAccount {
@@ -1013,7 +1186,7 @@ type DeleteServiceAccountRequest struct {
 
 func (x *DeleteServiceAccountRequest) Reset() {
 	*x = DeleteServiceAccountRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[18]
+	mi := &file_meridian_v1_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1025,7 +1198,7 @@ func (x *DeleteServiceAccountRequest) String() string {
 func (*DeleteServiceAccountRequest) ProtoMessage() {}
 
 func (x *DeleteServiceAccountRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[18]
+	mi := &file_meridian_v1_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1038,7 +1211,7 @@ func (x *DeleteServiceAccountRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteServiceAccountRequest.ProtoReflect.Descriptor instead.
 func (*DeleteServiceAccountRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DeleteServiceAccountRequest) GetName() string {
@@ -1059,7 +1232,7 @@ type DeleteServiceAccountResponse struct {
 
 func (x *DeleteServiceAccountResponse) Reset() {
 	*x = DeleteServiceAccountResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[19]
+	mi := &file_meridian_v1_access_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1071,7 +1244,7 @@ func (x *DeleteServiceAccountResponse) String() string {
 func (*DeleteServiceAccountResponse) ProtoMessage() {}
 
 func (x *DeleteServiceAccountResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[19]
+	mi := &file_meridian_v1_access_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1084,7 +1257,7 @@ func (x *DeleteServiceAccountResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteServiceAccountResponse.ProtoReflect.Descriptor instead.
 func (*DeleteServiceAccountResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DeleteServiceAccountResponse) GetDeleted() bool {
@@ -1109,7 +1282,7 @@ type HomeTenant struct {
 
 func (x *HomeTenant) Reset() {
 	*x = HomeTenant{}
-	mi := &file_meridian_v1_access_proto_msgTypes[20]
+	mi := &file_meridian_v1_access_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1121,7 +1294,7 @@ func (x *HomeTenant) String() string {
 func (*HomeTenant) ProtoMessage() {}
 
 func (x *HomeTenant) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[20]
+	mi := &file_meridian_v1_access_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1134,7 +1307,7 @@ func (x *HomeTenant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HomeTenant.ProtoReflect.Descriptor instead.
 func (*HomeTenant) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *HomeTenant) GetPrincipal() string {
@@ -1169,7 +1342,7 @@ type SetHomeTenantRequest struct {
 
 func (x *SetHomeTenantRequest) Reset() {
 	*x = SetHomeTenantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[21]
+	mi := &file_meridian_v1_access_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1181,7 +1354,7 @@ func (x *SetHomeTenantRequest) String() string {
 func (*SetHomeTenantRequest) ProtoMessage() {}
 
 func (x *SetHomeTenantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[21]
+	mi := &file_meridian_v1_access_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1194,7 +1367,7 @@ func (x *SetHomeTenantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetHomeTenantRequest.ProtoReflect.Descriptor instead.
 func (*SetHomeTenantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SetHomeTenantRequest) GetHomeTenant() *HomeTenant {
@@ -1215,7 +1388,7 @@ type SetHomeTenantResponse struct {
 
 func (x *SetHomeTenantResponse) Reset() {
 	*x = SetHomeTenantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[22]
+	mi := &file_meridian_v1_access_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1227,7 +1400,7 @@ func (x *SetHomeTenantResponse) String() string {
 func (*SetHomeTenantResponse) ProtoMessage() {}
 
 func (x *SetHomeTenantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[22]
+	mi := &file_meridian_v1_access_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1240,7 +1413,7 @@ func (x *SetHomeTenantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetHomeTenantResponse.ProtoReflect.Descriptor instead.
 func (*SetHomeTenantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *SetHomeTenantResponse) GetChanged() bool {
@@ -1263,7 +1436,7 @@ type ListHomeTenantsRequest struct {
 
 func (x *ListHomeTenantsRequest) Reset() {
 	*x = ListHomeTenantsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[23]
+	mi := &file_meridian_v1_access_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1275,7 +1448,7 @@ func (x *ListHomeTenantsRequest) String() string {
 func (*ListHomeTenantsRequest) ProtoMessage() {}
 
 func (x *ListHomeTenantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[23]
+	mi := &file_meridian_v1_access_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1288,7 +1461,7 @@ func (x *ListHomeTenantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListHomeTenantsRequest.ProtoReflect.Descriptor instead.
 func (*ListHomeTenantsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListHomeTenantsRequest) GetPageSize() uint32 {
@@ -1317,7 +1490,7 @@ type ListHomeTenantsResponse struct {
 
 func (x *ListHomeTenantsResponse) Reset() {
 	*x = ListHomeTenantsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[24]
+	mi := &file_meridian_v1_access_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1329,7 +1502,7 @@ func (x *ListHomeTenantsResponse) String() string {
 func (*ListHomeTenantsResponse) ProtoMessage() {}
 
 func (x *ListHomeTenantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[24]
+	mi := &file_meridian_v1_access_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1342,7 +1515,7 @@ func (x *ListHomeTenantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListHomeTenantsResponse.ProtoReflect.Descriptor instead.
 func (*ListHomeTenantsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ListHomeTenantsResponse) GetHomeTenants() []*HomeTenant {
@@ -1378,7 +1551,7 @@ type ApiKey struct {
 
 func (x *ApiKey) Reset() {
 	*x = ApiKey{}
-	mi := &file_meridian_v1_access_proto_msgTypes[25]
+	mi := &file_meridian_v1_access_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1390,7 +1563,7 @@ func (x *ApiKey) String() string {
 func (*ApiKey) ProtoMessage() {}
 
 func (x *ApiKey) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[25]
+	mi := &file_meridian_v1_access_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1403,7 +1576,7 @@ func (x *ApiKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApiKey.ProtoReflect.Descriptor instead.
 func (*ApiKey) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{25}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ApiKey) GetId() string {
@@ -1454,7 +1627,7 @@ type CreateApiKeyRequest struct {
 
 func (x *CreateApiKeyRequest) Reset() {
 	*x = CreateApiKeyRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[26]
+	mi := &file_meridian_v1_access_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1466,7 +1639,7 @@ func (x *CreateApiKeyRequest) String() string {
 func (*CreateApiKeyRequest) ProtoMessage() {}
 
 func (x *CreateApiKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[26]
+	mi := &file_meridian_v1_access_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1479,7 +1652,7 @@ func (x *CreateApiKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateApiKeyRequest.ProtoReflect.Descriptor instead.
 func (*CreateApiKeyRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{26}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *CreateApiKeyRequest) GetPrincipal() string {
@@ -1508,7 +1681,7 @@ type CreateApiKeyResponse struct {
 
 func (x *CreateApiKeyResponse) Reset() {
 	*x = CreateApiKeyResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[27]
+	mi := &file_meridian_v1_access_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1520,7 +1693,7 @@ func (x *CreateApiKeyResponse) String() string {
 func (*CreateApiKeyResponse) ProtoMessage() {}
 
 func (x *CreateApiKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[27]
+	mi := &file_meridian_v1_access_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1533,7 +1706,7 @@ func (x *CreateApiKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateApiKeyResponse.ProtoReflect.Descriptor instead.
 func (*CreateApiKeyResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{27}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CreateApiKeyResponse) GetKey() *ApiKey {
@@ -1563,7 +1736,7 @@ type ListApiKeysRequest struct {
 
 func (x *ListApiKeysRequest) Reset() {
 	*x = ListApiKeysRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[28]
+	mi := &file_meridian_v1_access_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1575,7 +1748,7 @@ func (x *ListApiKeysRequest) String() string {
 func (*ListApiKeysRequest) ProtoMessage() {}
 
 func (x *ListApiKeysRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[28]
+	mi := &file_meridian_v1_access_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1588,7 +1761,7 @@ func (x *ListApiKeysRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListApiKeysRequest.ProtoReflect.Descriptor instead.
 func (*ListApiKeysRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{28}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ListApiKeysRequest) GetPageSize() uint32 {
@@ -1617,7 +1790,7 @@ type ListApiKeysResponse struct {
 
 func (x *ListApiKeysResponse) Reset() {
 	*x = ListApiKeysResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[29]
+	mi := &file_meridian_v1_access_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1629,7 +1802,7 @@ func (x *ListApiKeysResponse) String() string {
 func (*ListApiKeysResponse) ProtoMessage() {}
 
 func (x *ListApiKeysResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[29]
+	mi := &file_meridian_v1_access_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1642,7 +1815,7 @@ func (x *ListApiKeysResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListApiKeysResponse.ProtoReflect.Descriptor instead.
 func (*ListApiKeysResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{29}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListApiKeysResponse) GetKeys() []*ApiKey {
@@ -1670,7 +1843,7 @@ type RevokeApiKeyRequest struct {
 
 func (x *RevokeApiKeyRequest) Reset() {
 	*x = RevokeApiKeyRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[30]
+	mi := &file_meridian_v1_access_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1682,7 +1855,7 @@ func (x *RevokeApiKeyRequest) String() string {
 func (*RevokeApiKeyRequest) ProtoMessage() {}
 
 func (x *RevokeApiKeyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[30]
+	mi := &file_meridian_v1_access_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1695,7 +1868,7 @@ func (x *RevokeApiKeyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeApiKeyRequest.ProtoReflect.Descriptor instead.
 func (*RevokeApiKeyRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{30}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *RevokeApiKeyRequest) GetId() string {
@@ -1716,7 +1889,7 @@ type RevokeApiKeyResponse struct {
 
 func (x *RevokeApiKeyResponse) Reset() {
 	*x = RevokeApiKeyResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[31]
+	mi := &file_meridian_v1_access_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1728,7 +1901,7 @@ func (x *RevokeApiKeyResponse) String() string {
 func (*RevokeApiKeyResponse) ProtoMessage() {}
 
 func (x *RevokeApiKeyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[31]
+	mi := &file_meridian_v1_access_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1741,7 +1914,7 @@ func (x *RevokeApiKeyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RevokeApiKeyResponse.ProtoReflect.Descriptor instead.
 func (*RevokeApiKeyResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{31}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RevokeApiKeyResponse) GetRevoked() bool {
@@ -1763,7 +1936,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_meridian_v1_access_proto_msgTypes[32]
+	mi := &file_meridian_v1_access_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1775,7 +1948,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[32]
+	mi := &file_meridian_v1_access_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1788,7 +1961,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{32}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Grant) GetPrincipal() string {
@@ -1822,7 +1995,7 @@ type CreateGrantRequest struct {
 
 func (x *CreateGrantRequest) Reset() {
 	*x = CreateGrantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[33]
+	mi := &file_meridian_v1_access_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1834,7 +2007,7 @@ func (x *CreateGrantRequest) String() string {
 func (*CreateGrantRequest) ProtoMessage() {}
 
 func (x *CreateGrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[33]
+	mi := &file_meridian_v1_access_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1847,7 +2020,7 @@ func (x *CreateGrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateGrantRequest.ProtoReflect.Descriptor instead.
 func (*CreateGrantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{33}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *CreateGrantRequest) GetGrant() *Grant {
@@ -1868,7 +2041,7 @@ type CreateGrantResponse struct {
 
 func (x *CreateGrantResponse) Reset() {
 	*x = CreateGrantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[34]
+	mi := &file_meridian_v1_access_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1880,7 +2053,7 @@ func (x *CreateGrantResponse) String() string {
 func (*CreateGrantResponse) ProtoMessage() {}
 
 func (x *CreateGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[34]
+	mi := &file_meridian_v1_access_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1893,7 +2066,7 @@ func (x *CreateGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateGrantResponse.ProtoReflect.Descriptor instead.
 func (*CreateGrantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{34}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *CreateGrantResponse) GetCreated() bool {
@@ -1916,7 +2089,7 @@ type ListGrantsRequest struct {
 
 func (x *ListGrantsRequest) Reset() {
 	*x = ListGrantsRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[35]
+	mi := &file_meridian_v1_access_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1928,7 +2101,7 @@ func (x *ListGrantsRequest) String() string {
 func (*ListGrantsRequest) ProtoMessage() {}
 
 func (x *ListGrantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[35]
+	mi := &file_meridian_v1_access_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1941,7 +2114,7 @@ func (x *ListGrantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGrantsRequest.ProtoReflect.Descriptor instead.
 func (*ListGrantsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{35}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListGrantsRequest) GetPageSize() uint32 {
@@ -1970,7 +2143,7 @@ type ListGrantsResponse struct {
 
 func (x *ListGrantsResponse) Reset() {
 	*x = ListGrantsResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[36]
+	mi := &file_meridian_v1_access_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1982,7 +2155,7 @@ func (x *ListGrantsResponse) String() string {
 func (*ListGrantsResponse) ProtoMessage() {}
 
 func (x *ListGrantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[36]
+	mi := &file_meridian_v1_access_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1995,7 +2168,7 @@ func (x *ListGrantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListGrantsResponse.ProtoReflect.Descriptor instead.
 func (*ListGrantsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{36}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListGrantsResponse) GetGrants() []*Grant {
@@ -2022,7 +2195,7 @@ type DeleteGrantRequest struct {
 
 func (x *DeleteGrantRequest) Reset() {
 	*x = DeleteGrantRequest{}
-	mi := &file_meridian_v1_access_proto_msgTypes[37]
+	mi := &file_meridian_v1_access_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2034,7 +2207,7 @@ func (x *DeleteGrantRequest) String() string {
 func (*DeleteGrantRequest) ProtoMessage() {}
 
 func (x *DeleteGrantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[37]
+	mi := &file_meridian_v1_access_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2047,7 +2220,7 @@ func (x *DeleteGrantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGrantRequest.ProtoReflect.Descriptor instead.
 func (*DeleteGrantRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{37}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *DeleteGrantRequest) GetGrant() *Grant {
@@ -2068,7 +2241,7 @@ type DeleteGrantResponse struct {
 
 func (x *DeleteGrantResponse) Reset() {
 	*x = DeleteGrantResponse{}
-	mi := &file_meridian_v1_access_proto_msgTypes[38]
+	mi := &file_meridian_v1_access_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2080,7 +2253,7 @@ func (x *DeleteGrantResponse) String() string {
 func (*DeleteGrantResponse) ProtoMessage() {}
 
 func (x *DeleteGrantResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_access_proto_msgTypes[38]
+	mi := &file_meridian_v1_access_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2093,7 +2266,7 @@ func (x *DeleteGrantResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteGrantResponse.ProtoReflect.Descriptor instead.
 func (*DeleteGrantResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_access_proto_rawDescGZIP(), []int{38}
+	return file_meridian_v1_access_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DeleteGrantResponse) GetDeleted() bool {
@@ -2126,10 +2299,21 @@ const file_meridian_v1_access_proto_rawDesc = "" +
 	"\x13CheckAccessResponse\x12\x18\n" +
 	"\aallowed\x18\x01 \x01(\bR\aallowed\x12\x10\n" +
 	"\x03why\x18\x02 \x01(\tR\x03why\x12#\n" +
-	"\rsmallest_role\x18\x03 \x01(\tR\fsmallestRole\"Q\n" +
+	"\rsmallest_role\x18\x03 \x01(\tR\fsmallestRole\"\x94\x01\n" +
 	"\x06Tenant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x123\n" +
-	"\aregions\x182 \x03(\v2\x19.meridian.v1.StreamRegionR\aregions\"G\n" +
+	"\aregions\x182 \x03(\v2\x19.meridian.v1.StreamRegionR\aregions\x12A\n" +
+	"\x0ekafka_defaults\x187 \x01(\v2\x1a.meridian.v1.KafkaDefaultsR\rkafkaDefaults\"\x84\x01\n" +
+	"\rKafkaDefaults\x12\x1f\n" +
+	"\vhome_topics\x18\x01 \x01(\bR\n" +
+	"homeTopics\x12-\n" +
+	"\x12automatic_failover\x18\x02 \x01(\bR\x11automaticFailover\x12#\n" +
+	"\rglobal_groups\x18\x03 \x01(\bR\fglobalGroups\"i\n" +
+	"\x17SetKafkaDefaultsRequest\x12\x16\n" +
+	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x126\n" +
+	"\bdefaults\x18\x02 \x01(\v2\x1a.meridian.v1.KafkaDefaultsR\bdefaults\"4\n" +
+	"\x18SetKafkaDefaultsResponse\x12\x18\n" +
+	"\achanged\x18\x01 \x01(\bR\achanged\"G\n" +
 	"\x17SetTenantRegionsRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\aregions\x18\x02 \x03(\tR\aregions\"\x1a\n" +
@@ -2229,14 +2413,17 @@ const file_meridian_v1_access_proto_rawDesc = "" +
 	"\x12DeleteGrantRequest\x12(\n" +
 	"\x05grant\x18\x01 \x01(\v2\x12.meridian.v1.GrantR\x05grant\"/\n" +
 	"\x13DeleteGrantResponse\x12\x18\n" +
-	"\adeleted\x18\x01 \x01(\bR\adeleted2\xcf\x12\n" +
+	"\adeleted\x18\x01 \x01(\bR\adeleted2\xf2\x13\n" +
 	"\rAccessService\x12I\n" +
 	"\x06WhoAmI\x12\x1a.meridian.v1.WhoAmIRequest\x1a\x1b.meridian.v1.WhoAmIResponse\"\x06ڑ$\x02\b\x01\x12X\n" +
 	"\vCheckAccess\x12\x1f.meridian.v1.CheckAccessRequest\x1a .meridian.v1.CheckAccessResponse\"\x06ڑ$\x02\b\x01\x12\x8d\x01\n" +
 	"\fCreateTenant\x12 .meridian.v1.CreateTenantRequest\x1a!.meridian.v1.CreateTenantResponse\"8ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x18\n" +
 	"\rtenant {name}*\acreated\x12\x99\x01\n" +
 	"\x10SetTenantRegions\x12$.meridian.v1.SetTenantRegionsRequest\x1a%.meridian.v1.SetTenantRegionsResponse\"8ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x18\n" +
-	"\rtenant {name}\x12\aregions\x12b\n" +
+	"\rtenant {name}\x12\aregions\x12\xa0\x01\n" +
+	"\x10SetKafkaDefaults\x12$.meridian.v1.SetKafkaDefaultsRequest\x1a%.meridian.v1.SetKafkaDefaultsResponse\"?ڑ$\x18\x12\x0emanage-streams\x1a\x06tenant\xe2\x91$\x1f\n" +
+	"\b{tenant}\x12\n" +
+	"defaults.**\achanged\x12b\n" +
 	"\vListTenants\x12\x1f.meridian.v1.ListTenantsRequest\x1a .meridian.v1.ListTenantsResponse\"\x10ڑ$\f\x12\x04view\x1a\x04rows\x12\x8d\x01\n" +
 	"\fDeleteTenant\x12 .meridian.v1.DeleteTenantRequest\x1a!.meridian.v1.DeleteTenantResponse\"8ڑ$\x18\x12\rmanage-access\x1a\acluster\xe2\x91$\x18\n" +
 	"\rtenant {name}*\adeleted\x12\xab\x01\n" +
@@ -2275,100 +2462,107 @@ func file_meridian_v1_access_proto_rawDescGZIP() []byte {
 	return file_meridian_v1_access_proto_rawDescData
 }
 
-var file_meridian_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
+var file_meridian_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_meridian_v1_access_proto_goTypes = []any{
 	(*WhoAmIRequest)(nil),                // 0: meridian.v1.WhoAmIRequest
 	(*WhoAmIResponse)(nil),               // 1: meridian.v1.WhoAmIResponse
 	(*CheckAccessRequest)(nil),           // 2: meridian.v1.CheckAccessRequest
 	(*CheckAccessResponse)(nil),          // 3: meridian.v1.CheckAccessResponse
 	(*Tenant)(nil),                       // 4: meridian.v1.Tenant
-	(*SetTenantRegionsRequest)(nil),      // 5: meridian.v1.SetTenantRegionsRequest
-	(*SetTenantRegionsResponse)(nil),     // 6: meridian.v1.SetTenantRegionsResponse
-	(*CreateTenantRequest)(nil),          // 7: meridian.v1.CreateTenantRequest
-	(*CreateTenantResponse)(nil),         // 8: meridian.v1.CreateTenantResponse
-	(*ListTenantsRequest)(nil),           // 9: meridian.v1.ListTenantsRequest
-	(*ListTenantsResponse)(nil),          // 10: meridian.v1.ListTenantsResponse
-	(*DeleteTenantRequest)(nil),          // 11: meridian.v1.DeleteTenantRequest
-	(*DeleteTenantResponse)(nil),         // 12: meridian.v1.DeleteTenantResponse
-	(*ServiceAccount)(nil),               // 13: meridian.v1.ServiceAccount
-	(*CreateServiceAccountRequest)(nil),  // 14: meridian.v1.CreateServiceAccountRequest
-	(*CreateServiceAccountResponse)(nil), // 15: meridian.v1.CreateServiceAccountResponse
-	(*ListServiceAccountsRequest)(nil),   // 16: meridian.v1.ListServiceAccountsRequest
-	(*ListServiceAccountsResponse)(nil),  // 17: meridian.v1.ListServiceAccountsResponse
-	(*DeleteServiceAccountRequest)(nil),  // 18: meridian.v1.DeleteServiceAccountRequest
-	(*DeleteServiceAccountResponse)(nil), // 19: meridian.v1.DeleteServiceAccountResponse
-	(*HomeTenant)(nil),                   // 20: meridian.v1.HomeTenant
-	(*SetHomeTenantRequest)(nil),         // 21: meridian.v1.SetHomeTenantRequest
-	(*SetHomeTenantResponse)(nil),        // 22: meridian.v1.SetHomeTenantResponse
-	(*ListHomeTenantsRequest)(nil),       // 23: meridian.v1.ListHomeTenantsRequest
-	(*ListHomeTenantsResponse)(nil),      // 24: meridian.v1.ListHomeTenantsResponse
-	(*ApiKey)(nil),                       // 25: meridian.v1.ApiKey
-	(*CreateApiKeyRequest)(nil),          // 26: meridian.v1.CreateApiKeyRequest
-	(*CreateApiKeyResponse)(nil),         // 27: meridian.v1.CreateApiKeyResponse
-	(*ListApiKeysRequest)(nil),           // 28: meridian.v1.ListApiKeysRequest
-	(*ListApiKeysResponse)(nil),          // 29: meridian.v1.ListApiKeysResponse
-	(*RevokeApiKeyRequest)(nil),          // 30: meridian.v1.RevokeApiKeyRequest
-	(*RevokeApiKeyResponse)(nil),         // 31: meridian.v1.RevokeApiKeyResponse
-	(*Grant)(nil),                        // 32: meridian.v1.Grant
-	(*CreateGrantRequest)(nil),           // 33: meridian.v1.CreateGrantRequest
-	(*CreateGrantResponse)(nil),          // 34: meridian.v1.CreateGrantResponse
-	(*ListGrantsRequest)(nil),            // 35: meridian.v1.ListGrantsRequest
-	(*ListGrantsResponse)(nil),           // 36: meridian.v1.ListGrantsResponse
-	(*DeleteGrantRequest)(nil),           // 37: meridian.v1.DeleteGrantRequest
-	(*DeleteGrantResponse)(nil),          // 38: meridian.v1.DeleteGrantResponse
-	(*StreamRegion)(nil),                 // 39: meridian.v1.StreamRegion
+	(*KafkaDefaults)(nil),                // 5: meridian.v1.KafkaDefaults
+	(*SetKafkaDefaultsRequest)(nil),      // 6: meridian.v1.SetKafkaDefaultsRequest
+	(*SetKafkaDefaultsResponse)(nil),     // 7: meridian.v1.SetKafkaDefaultsResponse
+	(*SetTenantRegionsRequest)(nil),      // 8: meridian.v1.SetTenantRegionsRequest
+	(*SetTenantRegionsResponse)(nil),     // 9: meridian.v1.SetTenantRegionsResponse
+	(*CreateTenantRequest)(nil),          // 10: meridian.v1.CreateTenantRequest
+	(*CreateTenantResponse)(nil),         // 11: meridian.v1.CreateTenantResponse
+	(*ListTenantsRequest)(nil),           // 12: meridian.v1.ListTenantsRequest
+	(*ListTenantsResponse)(nil),          // 13: meridian.v1.ListTenantsResponse
+	(*DeleteTenantRequest)(nil),          // 14: meridian.v1.DeleteTenantRequest
+	(*DeleteTenantResponse)(nil),         // 15: meridian.v1.DeleteTenantResponse
+	(*ServiceAccount)(nil),               // 16: meridian.v1.ServiceAccount
+	(*CreateServiceAccountRequest)(nil),  // 17: meridian.v1.CreateServiceAccountRequest
+	(*CreateServiceAccountResponse)(nil), // 18: meridian.v1.CreateServiceAccountResponse
+	(*ListServiceAccountsRequest)(nil),   // 19: meridian.v1.ListServiceAccountsRequest
+	(*ListServiceAccountsResponse)(nil),  // 20: meridian.v1.ListServiceAccountsResponse
+	(*DeleteServiceAccountRequest)(nil),  // 21: meridian.v1.DeleteServiceAccountRequest
+	(*DeleteServiceAccountResponse)(nil), // 22: meridian.v1.DeleteServiceAccountResponse
+	(*HomeTenant)(nil),                   // 23: meridian.v1.HomeTenant
+	(*SetHomeTenantRequest)(nil),         // 24: meridian.v1.SetHomeTenantRequest
+	(*SetHomeTenantResponse)(nil),        // 25: meridian.v1.SetHomeTenantResponse
+	(*ListHomeTenantsRequest)(nil),       // 26: meridian.v1.ListHomeTenantsRequest
+	(*ListHomeTenantsResponse)(nil),      // 27: meridian.v1.ListHomeTenantsResponse
+	(*ApiKey)(nil),                       // 28: meridian.v1.ApiKey
+	(*CreateApiKeyRequest)(nil),          // 29: meridian.v1.CreateApiKeyRequest
+	(*CreateApiKeyResponse)(nil),         // 30: meridian.v1.CreateApiKeyResponse
+	(*ListApiKeysRequest)(nil),           // 31: meridian.v1.ListApiKeysRequest
+	(*ListApiKeysResponse)(nil),          // 32: meridian.v1.ListApiKeysResponse
+	(*RevokeApiKeyRequest)(nil),          // 33: meridian.v1.RevokeApiKeyRequest
+	(*RevokeApiKeyResponse)(nil),         // 34: meridian.v1.RevokeApiKeyResponse
+	(*Grant)(nil),                        // 35: meridian.v1.Grant
+	(*CreateGrantRequest)(nil),           // 36: meridian.v1.CreateGrantRequest
+	(*CreateGrantResponse)(nil),          // 37: meridian.v1.CreateGrantResponse
+	(*ListGrantsRequest)(nil),            // 38: meridian.v1.ListGrantsRequest
+	(*ListGrantsResponse)(nil),           // 39: meridian.v1.ListGrantsResponse
+	(*DeleteGrantRequest)(nil),           // 40: meridian.v1.DeleteGrantRequest
+	(*DeleteGrantResponse)(nil),          // 41: meridian.v1.DeleteGrantResponse
+	(*StreamRegion)(nil),                 // 42: meridian.v1.StreamRegion
 }
 var file_meridian_v1_access_proto_depIdxs = []int32{
-	32, // 0: meridian.v1.WhoAmIResponse.grants:type_name -> meridian.v1.Grant
-	39, // 1: meridian.v1.Tenant.regions:type_name -> meridian.v1.StreamRegion
-	4,  // 2: meridian.v1.ListTenantsResponse.tenants:type_name -> meridian.v1.Tenant
-	13, // 3: meridian.v1.ListServiceAccountsResponse.service_accounts:type_name -> meridian.v1.ServiceAccount
-	20, // 4: meridian.v1.SetHomeTenantRequest.home_tenant:type_name -> meridian.v1.HomeTenant
-	20, // 5: meridian.v1.ListHomeTenantsResponse.home_tenants:type_name -> meridian.v1.HomeTenant
-	25, // 6: meridian.v1.CreateApiKeyResponse.key:type_name -> meridian.v1.ApiKey
-	25, // 7: meridian.v1.ListApiKeysResponse.keys:type_name -> meridian.v1.ApiKey
-	32, // 8: meridian.v1.CreateGrantRequest.grant:type_name -> meridian.v1.Grant
-	32, // 9: meridian.v1.ListGrantsResponse.grants:type_name -> meridian.v1.Grant
-	32, // 10: meridian.v1.DeleteGrantRequest.grant:type_name -> meridian.v1.Grant
-	0,  // 11: meridian.v1.AccessService.WhoAmI:input_type -> meridian.v1.WhoAmIRequest
-	2,  // 12: meridian.v1.AccessService.CheckAccess:input_type -> meridian.v1.CheckAccessRequest
-	7,  // 13: meridian.v1.AccessService.CreateTenant:input_type -> meridian.v1.CreateTenantRequest
-	5,  // 14: meridian.v1.AccessService.SetTenantRegions:input_type -> meridian.v1.SetTenantRegionsRequest
-	9,  // 15: meridian.v1.AccessService.ListTenants:input_type -> meridian.v1.ListTenantsRequest
-	11, // 16: meridian.v1.AccessService.DeleteTenant:input_type -> meridian.v1.DeleteTenantRequest
-	14, // 17: meridian.v1.AccessService.CreateServiceAccount:input_type -> meridian.v1.CreateServiceAccountRequest
-	16, // 18: meridian.v1.AccessService.ListServiceAccounts:input_type -> meridian.v1.ListServiceAccountsRequest
-	18, // 19: meridian.v1.AccessService.DeleteServiceAccount:input_type -> meridian.v1.DeleteServiceAccountRequest
-	21, // 20: meridian.v1.AccessService.SetHomeTenant:input_type -> meridian.v1.SetHomeTenantRequest
-	23, // 21: meridian.v1.AccessService.ListHomeTenants:input_type -> meridian.v1.ListHomeTenantsRequest
-	26, // 22: meridian.v1.AccessService.CreateApiKey:input_type -> meridian.v1.CreateApiKeyRequest
-	28, // 23: meridian.v1.AccessService.ListApiKeys:input_type -> meridian.v1.ListApiKeysRequest
-	30, // 24: meridian.v1.AccessService.RevokeApiKey:input_type -> meridian.v1.RevokeApiKeyRequest
-	33, // 25: meridian.v1.AccessService.CreateGrant:input_type -> meridian.v1.CreateGrantRequest
-	35, // 26: meridian.v1.AccessService.ListGrants:input_type -> meridian.v1.ListGrantsRequest
-	37, // 27: meridian.v1.AccessService.DeleteGrant:input_type -> meridian.v1.DeleteGrantRequest
-	1,  // 28: meridian.v1.AccessService.WhoAmI:output_type -> meridian.v1.WhoAmIResponse
-	3,  // 29: meridian.v1.AccessService.CheckAccess:output_type -> meridian.v1.CheckAccessResponse
-	8,  // 30: meridian.v1.AccessService.CreateTenant:output_type -> meridian.v1.CreateTenantResponse
-	6,  // 31: meridian.v1.AccessService.SetTenantRegions:output_type -> meridian.v1.SetTenantRegionsResponse
-	10, // 32: meridian.v1.AccessService.ListTenants:output_type -> meridian.v1.ListTenantsResponse
-	12, // 33: meridian.v1.AccessService.DeleteTenant:output_type -> meridian.v1.DeleteTenantResponse
-	15, // 34: meridian.v1.AccessService.CreateServiceAccount:output_type -> meridian.v1.CreateServiceAccountResponse
-	17, // 35: meridian.v1.AccessService.ListServiceAccounts:output_type -> meridian.v1.ListServiceAccountsResponse
-	19, // 36: meridian.v1.AccessService.DeleteServiceAccount:output_type -> meridian.v1.DeleteServiceAccountResponse
-	22, // 37: meridian.v1.AccessService.SetHomeTenant:output_type -> meridian.v1.SetHomeTenantResponse
-	24, // 38: meridian.v1.AccessService.ListHomeTenants:output_type -> meridian.v1.ListHomeTenantsResponse
-	27, // 39: meridian.v1.AccessService.CreateApiKey:output_type -> meridian.v1.CreateApiKeyResponse
-	29, // 40: meridian.v1.AccessService.ListApiKeys:output_type -> meridian.v1.ListApiKeysResponse
-	31, // 41: meridian.v1.AccessService.RevokeApiKey:output_type -> meridian.v1.RevokeApiKeyResponse
-	34, // 42: meridian.v1.AccessService.CreateGrant:output_type -> meridian.v1.CreateGrantResponse
-	36, // 43: meridian.v1.AccessService.ListGrants:output_type -> meridian.v1.ListGrantsResponse
-	38, // 44: meridian.v1.AccessService.DeleteGrant:output_type -> meridian.v1.DeleteGrantResponse
-	28, // [28:45] is the sub-list for method output_type
-	11, // [11:28] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	35, // 0: meridian.v1.WhoAmIResponse.grants:type_name -> meridian.v1.Grant
+	42, // 1: meridian.v1.Tenant.regions:type_name -> meridian.v1.StreamRegion
+	5,  // 2: meridian.v1.Tenant.kafka_defaults:type_name -> meridian.v1.KafkaDefaults
+	5,  // 3: meridian.v1.SetKafkaDefaultsRequest.defaults:type_name -> meridian.v1.KafkaDefaults
+	4,  // 4: meridian.v1.ListTenantsResponse.tenants:type_name -> meridian.v1.Tenant
+	16, // 5: meridian.v1.ListServiceAccountsResponse.service_accounts:type_name -> meridian.v1.ServiceAccount
+	23, // 6: meridian.v1.SetHomeTenantRequest.home_tenant:type_name -> meridian.v1.HomeTenant
+	23, // 7: meridian.v1.ListHomeTenantsResponse.home_tenants:type_name -> meridian.v1.HomeTenant
+	28, // 8: meridian.v1.CreateApiKeyResponse.key:type_name -> meridian.v1.ApiKey
+	28, // 9: meridian.v1.ListApiKeysResponse.keys:type_name -> meridian.v1.ApiKey
+	35, // 10: meridian.v1.CreateGrantRequest.grant:type_name -> meridian.v1.Grant
+	35, // 11: meridian.v1.ListGrantsResponse.grants:type_name -> meridian.v1.Grant
+	35, // 12: meridian.v1.DeleteGrantRequest.grant:type_name -> meridian.v1.Grant
+	0,  // 13: meridian.v1.AccessService.WhoAmI:input_type -> meridian.v1.WhoAmIRequest
+	2,  // 14: meridian.v1.AccessService.CheckAccess:input_type -> meridian.v1.CheckAccessRequest
+	10, // 15: meridian.v1.AccessService.CreateTenant:input_type -> meridian.v1.CreateTenantRequest
+	8,  // 16: meridian.v1.AccessService.SetTenantRegions:input_type -> meridian.v1.SetTenantRegionsRequest
+	6,  // 17: meridian.v1.AccessService.SetKafkaDefaults:input_type -> meridian.v1.SetKafkaDefaultsRequest
+	12, // 18: meridian.v1.AccessService.ListTenants:input_type -> meridian.v1.ListTenantsRequest
+	14, // 19: meridian.v1.AccessService.DeleteTenant:input_type -> meridian.v1.DeleteTenantRequest
+	17, // 20: meridian.v1.AccessService.CreateServiceAccount:input_type -> meridian.v1.CreateServiceAccountRequest
+	19, // 21: meridian.v1.AccessService.ListServiceAccounts:input_type -> meridian.v1.ListServiceAccountsRequest
+	21, // 22: meridian.v1.AccessService.DeleteServiceAccount:input_type -> meridian.v1.DeleteServiceAccountRequest
+	24, // 23: meridian.v1.AccessService.SetHomeTenant:input_type -> meridian.v1.SetHomeTenantRequest
+	26, // 24: meridian.v1.AccessService.ListHomeTenants:input_type -> meridian.v1.ListHomeTenantsRequest
+	29, // 25: meridian.v1.AccessService.CreateApiKey:input_type -> meridian.v1.CreateApiKeyRequest
+	31, // 26: meridian.v1.AccessService.ListApiKeys:input_type -> meridian.v1.ListApiKeysRequest
+	33, // 27: meridian.v1.AccessService.RevokeApiKey:input_type -> meridian.v1.RevokeApiKeyRequest
+	36, // 28: meridian.v1.AccessService.CreateGrant:input_type -> meridian.v1.CreateGrantRequest
+	38, // 29: meridian.v1.AccessService.ListGrants:input_type -> meridian.v1.ListGrantsRequest
+	40, // 30: meridian.v1.AccessService.DeleteGrant:input_type -> meridian.v1.DeleteGrantRequest
+	1,  // 31: meridian.v1.AccessService.WhoAmI:output_type -> meridian.v1.WhoAmIResponse
+	3,  // 32: meridian.v1.AccessService.CheckAccess:output_type -> meridian.v1.CheckAccessResponse
+	11, // 33: meridian.v1.AccessService.CreateTenant:output_type -> meridian.v1.CreateTenantResponse
+	9,  // 34: meridian.v1.AccessService.SetTenantRegions:output_type -> meridian.v1.SetTenantRegionsResponse
+	7,  // 35: meridian.v1.AccessService.SetKafkaDefaults:output_type -> meridian.v1.SetKafkaDefaultsResponse
+	13, // 36: meridian.v1.AccessService.ListTenants:output_type -> meridian.v1.ListTenantsResponse
+	15, // 37: meridian.v1.AccessService.DeleteTenant:output_type -> meridian.v1.DeleteTenantResponse
+	18, // 38: meridian.v1.AccessService.CreateServiceAccount:output_type -> meridian.v1.CreateServiceAccountResponse
+	20, // 39: meridian.v1.AccessService.ListServiceAccounts:output_type -> meridian.v1.ListServiceAccountsResponse
+	22, // 40: meridian.v1.AccessService.DeleteServiceAccount:output_type -> meridian.v1.DeleteServiceAccountResponse
+	25, // 41: meridian.v1.AccessService.SetHomeTenant:output_type -> meridian.v1.SetHomeTenantResponse
+	27, // 42: meridian.v1.AccessService.ListHomeTenants:output_type -> meridian.v1.ListHomeTenantsResponse
+	30, // 43: meridian.v1.AccessService.CreateApiKey:output_type -> meridian.v1.CreateApiKeyResponse
+	32, // 44: meridian.v1.AccessService.ListApiKeys:output_type -> meridian.v1.ListApiKeysResponse
+	34, // 45: meridian.v1.AccessService.RevokeApiKey:output_type -> meridian.v1.RevokeApiKeyResponse
+	37, // 46: meridian.v1.AccessService.CreateGrant:output_type -> meridian.v1.CreateGrantResponse
+	39, // 47: meridian.v1.AccessService.ListGrants:output_type -> meridian.v1.ListGrantsResponse
+	41, // 48: meridian.v1.AccessService.DeleteGrant:output_type -> meridian.v1.DeleteGrantResponse
+	31, // [31:49] is the sub-list for method output_type
+	13, // [13:31] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_access_proto_init() }
@@ -2384,7 +2578,7 @@ func file_meridian_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_access_proto_rawDesc), len(file_meridian_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   39,
+			NumMessages:   42,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

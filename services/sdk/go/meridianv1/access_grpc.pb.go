@@ -26,6 +26,7 @@ const (
 	AccessService_CheckAccess_FullMethodName          = "/meridian.v1.AccessService/CheckAccess"
 	AccessService_CreateTenant_FullMethodName         = "/meridian.v1.AccessService/CreateTenant"
 	AccessService_SetTenantRegions_FullMethodName     = "/meridian.v1.AccessService/SetTenantRegions"
+	AccessService_SetKafkaDefaults_FullMethodName     = "/meridian.v1.AccessService/SetKafkaDefaults"
 	AccessService_ListTenants_FullMethodName          = "/meridian.v1.AccessService/ListTenants"
 	AccessService_DeleteTenant_FullMethodName         = "/meridian.v1.AccessService/DeleteTenant"
 	AccessService_CreateServiceAccount_FullMethodName = "/meridian.v1.AccessService/CreateServiceAccount"
@@ -72,6 +73,11 @@ type AccessServiceClient interface {
 	//
 	// Fails with CATALOG_REFUSED if an unrestricted tenant already has streams.
 	SetTenantRegions(ctx context.Context, in *SetTenantRegionsRequest, opts ...grpc.CallOption) (*SetTenantRegionsResponse, error)
+	// Replaces the defaults for the topics and consumer groups that a tenant's Kafka clients create. Existing topics and
+	// groups do not change. Requires feature level 13.
+	//
+	// Fails with CATALOG_REFUSED if automatic failover is requested with fewer than three regions and witnesses.
+	SetKafkaDefaults(ctx context.Context, in *SetKafkaDefaultsRequest, opts ...grpc.CallOption) (*SetKafkaDefaultsResponse, error)
 	// Lists the tenants that the principal is allowed to view.
 	ListTenants(ctx context.Context, in *ListTenantsRequest, opts ...grpc.CallOption) (*ListTenantsResponse, error)
 	// Deletes a tenant and the grants within it. Fails with CATALOG_REFUSED if the tenant has streams.
@@ -143,6 +149,16 @@ func (c *accessServiceClient) SetTenantRegions(ctx context.Context, in *SetTenan
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SetTenantRegionsResponse)
 	err := c.cc.Invoke(ctx, AccessService_SetTenantRegions_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *accessServiceClient) SetKafkaDefaults(ctx context.Context, in *SetKafkaDefaultsRequest, opts ...grpc.CallOption) (*SetKafkaDefaultsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetKafkaDefaultsResponse)
+	err := c.cc.Invoke(ctx, AccessService_SetKafkaDefaults_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -310,6 +326,11 @@ type AccessServiceServer interface {
 	//
 	// Fails with CATALOG_REFUSED if an unrestricted tenant already has streams.
 	SetTenantRegions(context.Context, *SetTenantRegionsRequest) (*SetTenantRegionsResponse, error)
+	// Replaces the defaults for the topics and consumer groups that a tenant's Kafka clients create. Existing topics and
+	// groups do not change. Requires feature level 13.
+	//
+	// Fails with CATALOG_REFUSED if automatic failover is requested with fewer than three regions and witnesses.
+	SetKafkaDefaults(context.Context, *SetKafkaDefaultsRequest) (*SetKafkaDefaultsResponse, error)
 	// Lists the tenants that the principal is allowed to view.
 	ListTenants(context.Context, *ListTenantsRequest) (*ListTenantsResponse, error)
 	// Deletes a tenant and the grants within it. Fails with CATALOG_REFUSED if the tenant has streams.
@@ -358,6 +379,9 @@ func (UnimplementedAccessServiceServer) CreateTenant(context.Context, *CreateTen
 }
 func (UnimplementedAccessServiceServer) SetTenantRegions(context.Context, *SetTenantRegionsRequest) (*SetTenantRegionsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method SetTenantRegions not implemented")
+}
+func (UnimplementedAccessServiceServer) SetKafkaDefaults(context.Context, *SetKafkaDefaultsRequest) (*SetKafkaDefaultsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SetKafkaDefaults not implemented")
 }
 func (UnimplementedAccessServiceServer) ListTenants(context.Context, *ListTenantsRequest) (*ListTenantsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListTenants not implemented")
@@ -487,6 +511,24 @@ func _AccessService_SetTenantRegions_Handler(srv interface{}, ctx context.Contex
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(AccessServiceServer).SetTenantRegions(ctx, req.(*SetTenantRegionsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _AccessService_SetKafkaDefaults_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetKafkaDefaultsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(AccessServiceServer).SetKafkaDefaults(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: AccessService_SetKafkaDefaults_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(AccessServiceServer).SetKafkaDefaults(ctx, req.(*SetKafkaDefaultsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -747,6 +789,10 @@ var AccessService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "SetTenantRegions",
 			Handler:    _AccessService_SetTenantRegions_Handler,
+		},
+		{
+			MethodName: "SetKafkaDefaults",
+			Handler:    _AccessService_SetKafkaDefaults_Handler,
 		},
 		{
 			MethodName: "ListTenants",

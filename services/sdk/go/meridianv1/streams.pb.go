@@ -133,6 +133,62 @@ func (CleanupPolicy) EnumDescriptor() ([]byte, []int) {
 	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{1}
 }
 
+// How the segment ended.
+type HomeSegment_Kind int32
+
+const (
+	HomeSegment_KIND_UNSPECIFIED HomeSegment_Kind = 0
+	// The home stopped writing, and the next home had all of its events.
+	HomeSegment_KIND_PLANNED HomeSegment_Kind = 1
+	// The home was replaced by force. The segment ends at the last event that the next home had.
+	HomeSegment_KIND_FORCED HomeSegment_Kind = 2
+	// The events arrived from an earlier home after it was replaced.
+	HomeSegment_KIND_LATE HomeSegment_Kind = 3
+)
+
+// Enum value maps for HomeSegment_Kind.
+var (
+	HomeSegment_Kind_name = map[int32]string{
+		0: "KIND_UNSPECIFIED",
+		1: "KIND_PLANNED",
+		2: "KIND_FORCED",
+		3: "KIND_LATE",
+	}
+	HomeSegment_Kind_value = map[string]int32{
+		"KIND_UNSPECIFIED": 0,
+		"KIND_PLANNED":     1,
+		"KIND_FORCED":      2,
+		"KIND_LATE":        3,
+	}
+)
+
+func (x HomeSegment_Kind) Enum() *HomeSegment_Kind {
+	p := new(HomeSegment_Kind)
+	*p = x
+	return p
+}
+
+func (x HomeSegment_Kind) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (HomeSegment_Kind) Descriptor() protoreflect.EnumDescriptor {
+	return file_meridian_v1_streams_proto_enumTypes[2].Descriptor()
+}
+
+func (HomeSegment_Kind) Type() protoreflect.EnumType {
+	return &file_meridian_v1_streams_proto_enumTypes[2]
+}
+
+func (x HomeSegment_Kind) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use HomeSegment_Kind.Descriptor instead.
+func (HomeSegment_Kind) EnumDescriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{3, 0}
+}
+
 // A region that is removed from a stream goes through these states in order.
 type StreamRegion_State int32
 
@@ -177,11 +233,11 @@ func (x StreamRegion_State) String() string {
 }
 
 func (StreamRegion_State) Descriptor() protoreflect.EnumDescriptor {
-	return file_meridian_v1_streams_proto_enumTypes[2].Descriptor()
+	return file_meridian_v1_streams_proto_enumTypes[3].Descriptor()
 }
 
 func (StreamRegion_State) Type() protoreflect.EnumType {
-	return &file_meridian_v1_streams_proto_enumTypes[2]
+	return &file_meridian_v1_streams_proto_enumTypes[3]
 }
 
 func (x StreamRegion_State) Number() protoreflect.EnumNumber {
@@ -190,7 +246,7 @@ func (x StreamRegion_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StreamRegion_State.Descriptor instead.
 func (StreamRegion_State) EnumDescriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{2, 0}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{5, 0}
 }
 
 // A named, partitioned sequence of events. By default, it is available in every region.
@@ -216,7 +272,9 @@ type Stream struct {
 	// numbered from 0.
 	Shards *ShardRange `protobuf:"bytes,45,opt,name=shards,proto3" json:"shards,omitempty"`
 	// The regions that store the stream or once did, by its own or its tenant's setting. Empty if all regions store it.
-	Regions       []*StreamRegion `protobuf:"bytes,46,rep,name=regions,proto3" json:"regions,omitempty"`
+	Regions []*StreamRegion `protobuf:"bytes,46,rep,name=regions,proto3" json:"regions,omitempty"`
+	// Set for a home stream. `settings.home` names its current home.
+	Home          *HomeStatus `protobuf:"bytes,55,opt,name=home,proto3" json:"home,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -321,6 +379,206 @@ func (x *Stream) GetRegions() []*StreamRegion {
 	return nil
 }
 
+func (x *Stream) GetHome() *HomeStatus {
+	if x != nil {
+		return x.Home
+	}
+	return nil
+}
+
+// The configuration of a home stream: a stream that one region writes, and that has the same order and the same Kafka
+// offsets in every region. Other regions forward their publishers' events to the home.
+type HomeSettings struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the home region. In `CreateStream`, empty selects the region that receives the request.
+	Region string `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
+	// Moves the home by force when a majority of the regions and witnesses no longer reach it. Needs at least three
+	// regions or witnesses.
+	AutomaticFailover bool `protobuf:"varint,2,opt,name=automatic_failover,json=automaticFailover,proto3" json:"automatic_failover,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *HomeSettings) Reset() {
+	*x = HomeSettings{}
+	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HomeSettings) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HomeSettings) ProtoMessage() {}
+
+func (x *HomeSettings) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HomeSettings.ProtoReflect.Descriptor instead.
+func (*HomeSettings) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *HomeSettings) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *HomeSettings) GetAutomaticFailover() bool {
+	if x != nil {
+		return x.AutomaticFailover
+	}
+	return false
+}
+
+// The state of a home stream.
+type HomeStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Starts at 1, and increases when the home moves or late events are appended. It is the topic's Kafka leader epoch.
+	Term uint32 `protobuf:"varint,1,opt,name=term,proto3" json:"term,omitempty"`
+	// The region to which the home is being moved. Empty unless a move is in progress.
+	MovingTo string `protobuf:"bytes,2,opt,name=moving_to,json=movingTo,proto3" json:"moving_to,omitempty"`
+	// Up to 10 of the latest segments, oldest first.
+	Segments      []*HomeSegment `protobuf:"bytes,3,rep,name=segments,proto3" json:"segments,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HomeStatus) Reset() {
+	*x = HomeStatus{}
+	mi := &file_meridian_v1_streams_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HomeStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HomeStatus) ProtoMessage() {}
+
+func (x *HomeStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_streams_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HomeStatus.ProtoReflect.Descriptor instead.
+func (*HomeStatus) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *HomeStatus) GetTerm() uint32 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
+func (x *HomeStatus) GetMovingTo() string {
+	if x != nil {
+		return x.MovingTo
+	}
+	return ""
+}
+
+func (x *HomeStatus) GetSegments() []*HomeSegment {
+	if x != nil {
+		return x.Segments
+	}
+	return nil
+}
+
+// A finished part of a home stream: the events that one region wrote between two moves.
+type HomeSegment struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The region that wrote the events.
+	Region string           `protobuf:"bytes,1,opt,name=region,proto3" json:"region,omitempty"`
+	Kind   HomeSegment_Kind `protobuf:"varint,2,opt,name=kind,proto3,enum=meridian.v1.HomeSegment_Kind" json:"kind,omitempty"`
+	// Number of offsets in all partitions, including those of transaction markers.
+	Events uint64 `protobuf:"varint,3,opt,name=events,proto3" json:"events,omitempty"`
+	// When the segment ended, in milliseconds since the Unix epoch.
+	EndedAtMs     uint64 `protobuf:"varint,4,opt,name=ended_at_ms,json=endedAtMs,proto3" json:"ended_at_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HomeSegment) Reset() {
+	*x = HomeSegment{}
+	mi := &file_meridian_v1_streams_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HomeSegment) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HomeSegment) ProtoMessage() {}
+
+func (x *HomeSegment) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_streams_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HomeSegment.ProtoReflect.Descriptor instead.
+func (*HomeSegment) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *HomeSegment) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *HomeSegment) GetKind() HomeSegment_Kind {
+	if x != nil {
+		return x.Kind
+	}
+	return HomeSegment_KIND_UNSPECIFIED
+}
+
+func (x *HomeSegment) GetEvents() uint64 {
+	if x != nil {
+		return x.Events
+	}
+	return 0
+}
+
+func (x *HomeSegment) GetEndedAtMs() uint64 {
+	if x != nil {
+		return x.EndedAtMs
+	}
+	return 0
+}
+
 // Consecutive shard numbers.
 type ShardRange struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -332,7 +590,7 @@ type ShardRange struct {
 
 func (x *ShardRange) Reset() {
 	*x = ShardRange{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	mi := &file_meridian_v1_streams_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -344,7 +602,7 @@ func (x *ShardRange) String() string {
 func (*ShardRange) ProtoMessage() {}
 
 func (x *ShardRange) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[1]
+	mi := &file_meridian_v1_streams_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -357,7 +615,7 @@ func (x *ShardRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShardRange.ProtoReflect.Descriptor instead.
 func (*ShardRange) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{1}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ShardRange) GetFirst() uint32 {
@@ -388,7 +646,7 @@ type StreamRegion struct {
 
 func (x *StreamRegion) Reset() {
 	*x = StreamRegion{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[2]
+	mi := &file_meridian_v1_streams_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -400,7 +658,7 @@ func (x *StreamRegion) String() string {
 func (*StreamRegion) ProtoMessage() {}
 
 func (x *StreamRegion) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[2]
+	mi := &file_meridian_v1_streams_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -413,7 +671,7 @@ func (x *StreamRegion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamRegion.ProtoReflect.Descriptor instead.
 func (*StreamRegion) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{2}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *StreamRegion) GetName() string {
@@ -448,7 +706,7 @@ type StreamRegions struct {
 
 func (x *StreamRegions) Reset() {
 	*x = StreamRegions{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[3]
+	mi := &file_meridian_v1_streams_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -460,7 +718,7 @@ func (x *StreamRegions) String() string {
 func (*StreamRegions) ProtoMessage() {}
 
 func (x *StreamRegions) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[3]
+	mi := &file_meridian_v1_streams_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -473,7 +731,7 @@ func (x *StreamRegions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamRegions.ProtoReflect.Descriptor instead.
 func (*StreamRegions) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{3}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *StreamRegions) GetNames() []string {
@@ -521,13 +779,17 @@ type StreamSettings struct {
 	// queue creates does. Can be set only in `CreateStream`, which then also needs its permission on that stream, and
 	// rejects other `regions` than that stream's. It has no effect if that stream cannot change its regions.
 	DeadLettersOf string `protobuf:"bytes,47,opt,name=dead_letters_of,json=deadLettersOf,proto3" json:"dead_letters_of,omitempty"`
+	// Makes the stream a home stream. Can be set only in `CreateStream`, which accepts an existing home stream wherever
+	// its home is now. `UpdateStream` rejects other values than the current ones; use `TopologyService.MoveHome`.
+	// Requires feature level 13. Nodes older than release 0.3.0 ignore the field, so check `Stream.home`.
+	Home          *HomeSettings `protobuf:"bytes,55,opt,name=home,proto3" json:"home,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *StreamSettings) Reset() {
 	*x = StreamSettings{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[4]
+	mi := &file_meridian_v1_streams_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -539,7 +801,7 @@ func (x *StreamSettings) String() string {
 func (*StreamSettings) ProtoMessage() {}
 
 func (x *StreamSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[4]
+	mi := &file_meridian_v1_streams_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -552,7 +814,7 @@ func (x *StreamSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamSettings.ProtoReflect.Descriptor instead.
 func (*StreamSettings) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{4}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *StreamSettings) GetPartitions() uint32 {
@@ -639,6 +901,13 @@ func (x *StreamSettings) GetDeadLettersOf() string {
 	return ""
 }
 
+func (x *StreamSettings) GetHome() *HomeSettings {
+	if x != nil {
+		return x.Home
+	}
+	return nil
+}
+
 // Overrides a stream's retention in one region. Unset fields inherit the stream's setting.
 type RegionRetention struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -652,7 +921,7 @@ type RegionRetention struct {
 
 func (x *RegionRetention) Reset() {
 	*x = RegionRetention{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[5]
+	mi := &file_meridian_v1_streams_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -664,7 +933,7 @@ func (x *RegionRetention) String() string {
 func (*RegionRetention) ProtoMessage() {}
 
 func (x *RegionRetention) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[5]
+	mi := &file_meridian_v1_streams_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -677,7 +946,7 @@ func (x *RegionRetention) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegionRetention.ProtoReflect.Descriptor instead.
 func (*RegionRetention) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{5}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *RegionRetention) GetRetentionMs() uint64 {
@@ -708,7 +977,7 @@ type CreateStreamRequest struct {
 
 func (x *CreateStreamRequest) Reset() {
 	*x = CreateStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[6]
+	mi := &file_meridian_v1_streams_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -720,7 +989,7 @@ func (x *CreateStreamRequest) String() string {
 func (*CreateStreamRequest) ProtoMessage() {}
 
 func (x *CreateStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[6]
+	mi := &file_meridian_v1_streams_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -733,7 +1002,7 @@ func (x *CreateStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateStreamRequest.ProtoReflect.Descriptor instead.
 func (*CreateStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{6}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *CreateStreamRequest) GetStream() *StreamRef {
@@ -771,7 +1040,7 @@ type CreateStreamResponse struct {
 
 func (x *CreateStreamResponse) Reset() {
 	*x = CreateStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[7]
+	mi := &file_meridian_v1_streams_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -783,7 +1052,7 @@ func (x *CreateStreamResponse) String() string {
 func (*CreateStreamResponse) ProtoMessage() {}
 
 func (x *CreateStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[7]
+	mi := &file_meridian_v1_streams_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -796,7 +1065,7 @@ func (x *CreateStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateStreamResponse.ProtoReflect.Descriptor instead.
 func (*CreateStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{7}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *CreateStreamResponse) GetStream() *Stream {
@@ -832,7 +1101,7 @@ type UnheardNode struct {
 
 func (x *UnheardNode) Reset() {
 	*x = UnheardNode{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[8]
+	mi := &file_meridian_v1_streams_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -844,7 +1113,7 @@ func (x *UnheardNode) String() string {
 func (*UnheardNode) ProtoMessage() {}
 
 func (x *UnheardNode) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[8]
+	mi := &file_meridian_v1_streams_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -857,7 +1126,7 @@ func (x *UnheardNode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UnheardNode.ProtoReflect.Descriptor instead.
 func (*UnheardNode) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{8}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *UnheardNode) GetId() uint32 {
@@ -884,7 +1153,7 @@ type GetStreamRequest struct {
 
 func (x *GetStreamRequest) Reset() {
 	*x = GetStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[9]
+	mi := &file_meridian_v1_streams_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -896,7 +1165,7 @@ func (x *GetStreamRequest) String() string {
 func (*GetStreamRequest) ProtoMessage() {}
 
 func (x *GetStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[9]
+	mi := &file_meridian_v1_streams_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -909,7 +1178,7 @@ func (x *GetStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStreamRequest.ProtoReflect.Descriptor instead.
 func (*GetStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{9}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GetStreamRequest) GetStream() *StreamRef {
@@ -929,7 +1198,7 @@ type GetStreamResponse struct {
 
 func (x *GetStreamResponse) Reset() {
 	*x = GetStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[10]
+	mi := &file_meridian_v1_streams_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -941,7 +1210,7 @@ func (x *GetStreamResponse) String() string {
 func (*GetStreamResponse) ProtoMessage() {}
 
 func (x *GetStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[10]
+	mi := &file_meridian_v1_streams_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -954,7 +1223,7 @@ func (x *GetStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetStreamResponse.ProtoReflect.Descriptor instead.
 func (*GetStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{10}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *GetStreamResponse) GetStream() *Stream {
@@ -981,7 +1250,7 @@ type ListStreamsRequest struct {
 
 func (x *ListStreamsRequest) Reset() {
 	*x = ListStreamsRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[11]
+	mi := &file_meridian_v1_streams_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -993,7 +1262,7 @@ func (x *ListStreamsRequest) String() string {
 func (*ListStreamsRequest) ProtoMessage() {}
 
 func (x *ListStreamsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[11]
+	mi := &file_meridian_v1_streams_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1006,7 +1275,7 @@ func (x *ListStreamsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStreamsRequest.ProtoReflect.Descriptor instead.
 func (*ListStreamsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{11}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListStreamsRequest) GetTenant() string {
@@ -1051,7 +1320,7 @@ type ListStreamsResponse struct {
 
 func (x *ListStreamsResponse) Reset() {
 	*x = ListStreamsResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[12]
+	mi := &file_meridian_v1_streams_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1063,7 +1332,7 @@ func (x *ListStreamsResponse) String() string {
 func (*ListStreamsResponse) ProtoMessage() {}
 
 func (x *ListStreamsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[12]
+	mi := &file_meridian_v1_streams_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1076,7 +1345,7 @@ func (x *ListStreamsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListStreamsResponse.ProtoReflect.Descriptor instead.
 func (*ListStreamsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{12}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListStreamsResponse) GetStreams() []*Stream {
@@ -1119,7 +1388,7 @@ type UpdateStreamRequest struct {
 
 func (x *UpdateStreamRequest) Reset() {
 	*x = UpdateStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[13]
+	mi := &file_meridian_v1_streams_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1131,7 +1400,7 @@ func (x *UpdateStreamRequest) String() string {
 func (*UpdateStreamRequest) ProtoMessage() {}
 
 func (x *UpdateStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[13]
+	mi := &file_meridian_v1_streams_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1144,7 +1413,7 @@ func (x *UpdateStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateStreamRequest.ProtoReflect.Descriptor instead.
 func (*UpdateStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{13}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *UpdateStreamRequest) GetStream() *StreamRef {
@@ -1192,7 +1461,7 @@ type UpdateStreamResponse struct {
 
 func (x *UpdateStreamResponse) Reset() {
 	*x = UpdateStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[14]
+	mi := &file_meridian_v1_streams_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1204,7 +1473,7 @@ func (x *UpdateStreamResponse) String() string {
 func (*UpdateStreamResponse) ProtoMessage() {}
 
 func (x *UpdateStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[14]
+	mi := &file_meridian_v1_streams_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1217,7 +1486,7 @@ func (x *UpdateStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateStreamResponse.ProtoReflect.Descriptor instead.
 func (*UpdateStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{14}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *UpdateStreamResponse) GetStream() *Stream {
@@ -1243,7 +1512,7 @@ type DeleteStreamRequest struct {
 
 func (x *DeleteStreamRequest) Reset() {
 	*x = DeleteStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[15]
+	mi := &file_meridian_v1_streams_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1255,7 +1524,7 @@ func (x *DeleteStreamRequest) String() string {
 func (*DeleteStreamRequest) ProtoMessage() {}
 
 func (x *DeleteStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[15]
+	mi := &file_meridian_v1_streams_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1268,7 +1537,7 @@ func (x *DeleteStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteStreamRequest.ProtoReflect.Descriptor instead.
 func (*DeleteStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{15}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DeleteStreamRequest) GetStream() *StreamRef {
@@ -1303,7 +1572,7 @@ type DeleteStreamResponse struct {
 
 func (x *DeleteStreamResponse) Reset() {
 	*x = DeleteStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[16]
+	mi := &file_meridian_v1_streams_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1315,7 +1584,7 @@ func (x *DeleteStreamResponse) String() string {
 func (*DeleteStreamResponse) ProtoMessage() {}
 
 func (x *DeleteStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[16]
+	mi := &file_meridian_v1_streams_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1328,7 +1597,7 @@ func (x *DeleteStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteStreamResponse.ProtoReflect.Descriptor instead.
 func (*DeleteStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{16}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DeleteStreamResponse) GetUnheard() []*UnheardNode {
@@ -1351,7 +1620,7 @@ type TrimStreamRequest struct {
 
 func (x *TrimStreamRequest) Reset() {
 	*x = TrimStreamRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[17]
+	mi := &file_meridian_v1_streams_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1363,7 +1632,7 @@ func (x *TrimStreamRequest) String() string {
 func (*TrimStreamRequest) ProtoMessage() {}
 
 func (x *TrimStreamRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[17]
+	mi := &file_meridian_v1_streams_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1376,7 +1645,7 @@ func (x *TrimStreamRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimStreamRequest.ProtoReflect.Descriptor instead.
 func (*TrimStreamRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{17}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *TrimStreamRequest) GetStream() *StreamRef {
@@ -1402,7 +1671,7 @@ type TrimStreamResponse struct {
 
 func (x *TrimStreamResponse) Reset() {
 	*x = TrimStreamResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[18]
+	mi := &file_meridian_v1_streams_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1414,7 +1683,7 @@ func (x *TrimStreamResponse) String() string {
 func (*TrimStreamResponse) ProtoMessage() {}
 
 func (x *TrimStreamResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[18]
+	mi := &file_meridian_v1_streams_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1427,7 +1696,7 @@ func (x *TrimStreamResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimStreamResponse.ProtoReflect.Descriptor instead.
 func (*TrimStreamResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{18}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{21}
 }
 
 // Request message for `ListDeletions`.
@@ -1445,7 +1714,7 @@ type ListDeletionsRequest struct {
 
 func (x *ListDeletionsRequest) Reset() {
 	*x = ListDeletionsRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[19]
+	mi := &file_meridian_v1_streams_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1457,7 +1726,7 @@ func (x *ListDeletionsRequest) String() string {
 func (*ListDeletionsRequest) ProtoMessage() {}
 
 func (x *ListDeletionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[19]
+	mi := &file_meridian_v1_streams_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1470,7 +1739,7 @@ func (x *ListDeletionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletionsRequest.ProtoReflect.Descriptor instead.
 func (*ListDeletionsRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{19}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListDeletionsRequest) GetTenant() string {
@@ -1506,7 +1775,7 @@ type ListDeletionsResponse struct {
 
 func (x *ListDeletionsResponse) Reset() {
 	*x = ListDeletionsResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[20]
+	mi := &file_meridian_v1_streams_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1518,7 +1787,7 @@ func (x *ListDeletionsResponse) String() string {
 func (*ListDeletionsResponse) ProtoMessage() {}
 
 func (x *ListDeletionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[20]
+	mi := &file_meridian_v1_streams_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1531,7 +1800,7 @@ func (x *ListDeletionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDeletionsResponse.ProtoReflect.Descriptor instead.
 func (*ListDeletionsResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{20}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListDeletionsResponse) GetDeletions() []*Deletion {
@@ -1567,7 +1836,7 @@ type Deletion struct {
 
 func (x *Deletion) Reset() {
 	*x = Deletion{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[21]
+	mi := &file_meridian_v1_streams_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1579,7 +1848,7 @@ func (x *Deletion) String() string {
 func (*Deletion) ProtoMessage() {}
 
 func (x *Deletion) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[21]
+	mi := &file_meridian_v1_streams_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1592,7 +1861,7 @@ func (x *Deletion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Deletion.ProtoReflect.Descriptor instead.
 func (*Deletion) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{21}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Deletion) GetStream() *Stream {
@@ -1646,7 +1915,7 @@ type StrayEvents struct {
 
 func (x *StrayEvents) Reset() {
 	*x = StrayEvents{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[22]
+	mi := &file_meridian_v1_streams_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1658,7 +1927,7 @@ func (x *StrayEvents) String() string {
 func (*StrayEvents) ProtoMessage() {}
 
 func (x *StrayEvents) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[22]
+	mi := &file_meridian_v1_streams_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1671,7 +1940,7 @@ func (x *StrayEvents) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StrayEvents.ProtoReflect.Descriptor instead.
 func (*StrayEvents) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{22}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *StrayEvents) GetLane() *Lane {
@@ -1717,7 +1986,7 @@ type SettleDeletionRequest struct {
 
 func (x *SettleDeletionRequest) Reset() {
 	*x = SettleDeletionRequest{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[23]
+	mi := &file_meridian_v1_streams_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1729,7 +1998,7 @@ func (x *SettleDeletionRequest) String() string {
 func (*SettleDeletionRequest) ProtoMessage() {}
 
 func (x *SettleDeletionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[23]
+	mi := &file_meridian_v1_streams_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1742,7 +2011,7 @@ func (x *SettleDeletionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleDeletionRequest.ProtoReflect.Descriptor instead.
 func (*SettleDeletionRequest) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{23}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *SettleDeletionRequest) GetTenant() string {
@@ -1775,7 +2044,7 @@ type SettleDeletionResponse struct {
 
 func (x *SettleDeletionResponse) Reset() {
 	*x = SettleDeletionResponse{}
-	mi := &file_meridian_v1_streams_proto_msgTypes[24]
+	mi := &file_meridian_v1_streams_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1787,7 +2056,7 @@ func (x *SettleDeletionResponse) String() string {
 func (*SettleDeletionResponse) ProtoMessage() {}
 
 func (x *SettleDeletionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_meridian_v1_streams_proto_msgTypes[24]
+	mi := &file_meridian_v1_streams_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1800,14 +2069,14 @@ func (x *SettleDeletionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleDeletionResponse.ProtoReflect.Descriptor instead.
 func (*SettleDeletionResponse) Descriptor() ([]byte, []int) {
-	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{24}
+	return file_meridian_v1_streams_proto_rawDescGZIP(), []int{27}
 }
 
 var File_meridian_v1_streams_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\n" +
-	"\x19meridian/v1/streams.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\xfe\x03\n" +
+	"\x19meridian/v1/streams.proto\x12\vmeridian.v1\x1a\x18meridian/v1/common.proto\"\xab\x04\n" +
 	"\x06Stream\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12*\n" +
 	"\x04name\x18\x02 \x01(\v2\x16.meridian.v1.StreamRefR\x04name\x127\n" +
@@ -1818,8 +2087,27 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\x18effective_cleanup_policy\x18\a \x01(\x0e2\x1a.meridian.v1.CleanupPolicyR\x16effectiveCleanupPolicy\x12!\n" +
 	"\fhas_contract\x18\b \x01(\bR\vhasContract\x12/\n" +
 	"\x06shards\x18- \x01(\v2\x17.meridian.v1.ShardRangeR\x06shards\x123\n" +
-	"\aregions\x18. \x03(\v2\x19.meridian.v1.StreamRegionR\aregionsB\x1e\n" +
-	"\x1c_effective_max_message_bytes\"8\n" +
+	"\aregions\x18. \x03(\v2\x19.meridian.v1.StreamRegionR\aregions\x12+\n" +
+	"\x04home\x187 \x01(\v2\x17.meridian.v1.HomeStatusR\x04homeB\x1e\n" +
+	"\x1c_effective_max_message_bytes\"U\n" +
+	"\fHomeSettings\x12\x16\n" +
+	"\x06region\x18\x01 \x01(\tR\x06region\x12-\n" +
+	"\x12automatic_failover\x18\x02 \x01(\bR\x11automaticFailover\"s\n" +
+	"\n" +
+	"HomeStatus\x12\x12\n" +
+	"\x04term\x18\x01 \x01(\rR\x04term\x12\x1b\n" +
+	"\tmoving_to\x18\x02 \x01(\tR\bmovingTo\x124\n" +
+	"\bsegments\x18\x03 \x03(\v2\x18.meridian.v1.HomeSegmentR\bsegments\"\xe0\x01\n" +
+	"\vHomeSegment\x12\x16\n" +
+	"\x06region\x18\x01 \x01(\tR\x06region\x121\n" +
+	"\x04kind\x18\x02 \x01(\x0e2\x1d.meridian.v1.HomeSegment.KindR\x04kind\x12\x16\n" +
+	"\x06events\x18\x03 \x01(\x04R\x06events\x12\x1e\n" +
+	"\vended_at_ms\x18\x04 \x01(\x04R\tendedAtMs\"N\n" +
+	"\x04Kind\x12\x14\n" +
+	"\x10KIND_UNSPECIFIED\x10\x00\x12\x10\n" +
+	"\fKIND_PLANNED\x10\x01\x12\x0f\n" +
+	"\vKIND_FORCED\x10\x02\x12\r\n" +
+	"\tKIND_LATE\x10\x03\"8\n" +
 	"\n" +
 	"ShardRange\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\rR\x05first\x12\x14\n" +
@@ -1835,7 +2123,7 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\rSTATE_ERASING\x10\x03\x12\x10\n" +
 	"\fSTATE_ERASED\x10\x04\"%\n" +
 	"\rStreamRegions\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\xf6\x06\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xa5\a\n" +
 	"\x0eStreamSettings\x12\x1e\n" +
 	"\n" +
 	"partitions\x18\x01 \x01(\rR\n" +
@@ -1852,7 +2140,8 @@ const file_meridian_v1_streams_proto_rawDesc = "" +
 	"\x0ecleanup_policy\x18\f \x01(\x0e2\x1a.meridian.v1.CleanupPolicyR\rcleanupPolicy\x124\n" +
 	"\aregions\x18- \x01(\v2\x1a.meridian.v1.StreamRegionsR\aregions\x127\n" +
 	"\bpriority\x18. \x01(\x0e2\x1b.meridian.v1.StreamPriorityR\bpriority\x12&\n" +
-	"\x0fdead_letters_of\x18/ \x01(\tR\rdeadLettersOf\x1a9\n" +
+	"\x0fdead_letters_of\x18/ \x01(\tR\rdeadLettersOf\x12-\n" +
+	"\x04home\x187 \x01(\v2\x19.meridian.v1.HomeSettingsR\x04home\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a`\n" +
@@ -1978,95 +2267,103 @@ func file_meridian_v1_streams_proto_rawDescGZIP() []byte {
 	return file_meridian_v1_streams_proto_rawDescData
 }
 
-var file_meridian_v1_streams_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_meridian_v1_streams_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_meridian_v1_streams_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_meridian_v1_streams_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_meridian_v1_streams_proto_goTypes = []any{
 	(StreamPriority)(0),            // 0: meridian.v1.StreamPriority
 	(CleanupPolicy)(0),             // 1: meridian.v1.CleanupPolicy
-	(StreamRegion_State)(0),        // 2: meridian.v1.StreamRegion.State
-	(*Stream)(nil),                 // 3: meridian.v1.Stream
-	(*ShardRange)(nil),             // 4: meridian.v1.ShardRange
-	(*StreamRegion)(nil),           // 5: meridian.v1.StreamRegion
-	(*StreamRegions)(nil),          // 6: meridian.v1.StreamRegions
-	(*StreamSettings)(nil),         // 7: meridian.v1.StreamSettings
-	(*RegionRetention)(nil),        // 8: meridian.v1.RegionRetention
-	(*CreateStreamRequest)(nil),    // 9: meridian.v1.CreateStreamRequest
-	(*CreateStreamResponse)(nil),   // 10: meridian.v1.CreateStreamResponse
-	(*UnheardNode)(nil),            // 11: meridian.v1.UnheardNode
-	(*GetStreamRequest)(nil),       // 12: meridian.v1.GetStreamRequest
-	(*GetStreamResponse)(nil),      // 13: meridian.v1.GetStreamResponse
-	(*ListStreamsRequest)(nil),     // 14: meridian.v1.ListStreamsRequest
-	(*ListStreamsResponse)(nil),    // 15: meridian.v1.ListStreamsResponse
-	(*UpdateStreamRequest)(nil),    // 16: meridian.v1.UpdateStreamRequest
-	(*UpdateStreamResponse)(nil),   // 17: meridian.v1.UpdateStreamResponse
-	(*DeleteStreamRequest)(nil),    // 18: meridian.v1.DeleteStreamRequest
-	(*DeleteStreamResponse)(nil),   // 19: meridian.v1.DeleteStreamResponse
-	(*TrimStreamRequest)(nil),      // 20: meridian.v1.TrimStreamRequest
-	(*TrimStreamResponse)(nil),     // 21: meridian.v1.TrimStreamResponse
-	(*ListDeletionsRequest)(nil),   // 22: meridian.v1.ListDeletionsRequest
-	(*ListDeletionsResponse)(nil),  // 23: meridian.v1.ListDeletionsResponse
-	(*Deletion)(nil),               // 24: meridian.v1.Deletion
-	(*StrayEvents)(nil),            // 25: meridian.v1.StrayEvents
-	(*SettleDeletionRequest)(nil),  // 26: meridian.v1.SettleDeletionRequest
-	(*SettleDeletionResponse)(nil), // 27: meridian.v1.SettleDeletionResponse
-	nil,                            // 28: meridian.v1.StreamSettings.LabelsEntry
-	nil,                            // 29: meridian.v1.StreamSettings.RegionRetentionEntry
-	(*StreamRef)(nil),              // 30: meridian.v1.StreamRef
-	(*Lane)(nil),                   // 31: meridian.v1.Lane
+	(HomeSegment_Kind)(0),          // 2: meridian.v1.HomeSegment.Kind
+	(StreamRegion_State)(0),        // 3: meridian.v1.StreamRegion.State
+	(*Stream)(nil),                 // 4: meridian.v1.Stream
+	(*HomeSettings)(nil),           // 5: meridian.v1.HomeSettings
+	(*HomeStatus)(nil),             // 6: meridian.v1.HomeStatus
+	(*HomeSegment)(nil),            // 7: meridian.v1.HomeSegment
+	(*ShardRange)(nil),             // 8: meridian.v1.ShardRange
+	(*StreamRegion)(nil),           // 9: meridian.v1.StreamRegion
+	(*StreamRegions)(nil),          // 10: meridian.v1.StreamRegions
+	(*StreamSettings)(nil),         // 11: meridian.v1.StreamSettings
+	(*RegionRetention)(nil),        // 12: meridian.v1.RegionRetention
+	(*CreateStreamRequest)(nil),    // 13: meridian.v1.CreateStreamRequest
+	(*CreateStreamResponse)(nil),   // 14: meridian.v1.CreateStreamResponse
+	(*UnheardNode)(nil),            // 15: meridian.v1.UnheardNode
+	(*GetStreamRequest)(nil),       // 16: meridian.v1.GetStreamRequest
+	(*GetStreamResponse)(nil),      // 17: meridian.v1.GetStreamResponse
+	(*ListStreamsRequest)(nil),     // 18: meridian.v1.ListStreamsRequest
+	(*ListStreamsResponse)(nil),    // 19: meridian.v1.ListStreamsResponse
+	(*UpdateStreamRequest)(nil),    // 20: meridian.v1.UpdateStreamRequest
+	(*UpdateStreamResponse)(nil),   // 21: meridian.v1.UpdateStreamResponse
+	(*DeleteStreamRequest)(nil),    // 22: meridian.v1.DeleteStreamRequest
+	(*DeleteStreamResponse)(nil),   // 23: meridian.v1.DeleteStreamResponse
+	(*TrimStreamRequest)(nil),      // 24: meridian.v1.TrimStreamRequest
+	(*TrimStreamResponse)(nil),     // 25: meridian.v1.TrimStreamResponse
+	(*ListDeletionsRequest)(nil),   // 26: meridian.v1.ListDeletionsRequest
+	(*ListDeletionsResponse)(nil),  // 27: meridian.v1.ListDeletionsResponse
+	(*Deletion)(nil),               // 28: meridian.v1.Deletion
+	(*StrayEvents)(nil),            // 29: meridian.v1.StrayEvents
+	(*SettleDeletionRequest)(nil),  // 30: meridian.v1.SettleDeletionRequest
+	(*SettleDeletionResponse)(nil), // 31: meridian.v1.SettleDeletionResponse
+	nil,                            // 32: meridian.v1.StreamSettings.LabelsEntry
+	nil,                            // 33: meridian.v1.StreamSettings.RegionRetentionEntry
+	(*StreamRef)(nil),              // 34: meridian.v1.StreamRef
+	(*Lane)(nil),                   // 35: meridian.v1.Lane
 }
 var file_meridian_v1_streams_proto_depIdxs = []int32{
-	30, // 0: meridian.v1.Stream.name:type_name -> meridian.v1.StreamRef
-	7,  // 1: meridian.v1.Stream.settings:type_name -> meridian.v1.StreamSettings
+	34, // 0: meridian.v1.Stream.name:type_name -> meridian.v1.StreamRef
+	11, // 1: meridian.v1.Stream.settings:type_name -> meridian.v1.StreamSettings
 	1,  // 2: meridian.v1.Stream.effective_cleanup_policy:type_name -> meridian.v1.CleanupPolicy
-	4,  // 3: meridian.v1.Stream.shards:type_name -> meridian.v1.ShardRange
-	5,  // 4: meridian.v1.Stream.regions:type_name -> meridian.v1.StreamRegion
-	2,  // 5: meridian.v1.StreamRegion.state:type_name -> meridian.v1.StreamRegion.State
-	28, // 6: meridian.v1.StreamSettings.labels:type_name -> meridian.v1.StreamSettings.LabelsEntry
-	29, // 7: meridian.v1.StreamSettings.region_retention:type_name -> meridian.v1.StreamSettings.RegionRetentionEntry
-	1,  // 8: meridian.v1.StreamSettings.cleanup_policy:type_name -> meridian.v1.CleanupPolicy
-	6,  // 9: meridian.v1.StreamSettings.regions:type_name -> meridian.v1.StreamRegions
-	0,  // 10: meridian.v1.StreamSettings.priority:type_name -> meridian.v1.StreamPriority
-	30, // 11: meridian.v1.CreateStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	7,  // 12: meridian.v1.CreateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
-	3,  // 13: meridian.v1.CreateStreamResponse.stream:type_name -> meridian.v1.Stream
-	11, // 14: meridian.v1.CreateStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
-	30, // 15: meridian.v1.GetStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	3,  // 16: meridian.v1.GetStreamResponse.stream:type_name -> meridian.v1.Stream
-	3,  // 17: meridian.v1.ListStreamsResponse.streams:type_name -> meridian.v1.Stream
-	30, // 18: meridian.v1.UpdateStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	7,  // 19: meridian.v1.UpdateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
-	3,  // 20: meridian.v1.UpdateStreamResponse.stream:type_name -> meridian.v1.Stream
-	30, // 21: meridian.v1.DeleteStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	11, // 22: meridian.v1.DeleteStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
-	30, // 23: meridian.v1.TrimStreamRequest.stream:type_name -> meridian.v1.StreamRef
-	24, // 24: meridian.v1.ListDeletionsResponse.deletions:type_name -> meridian.v1.Deletion
-	3,  // 25: meridian.v1.Deletion.stream:type_name -> meridian.v1.Stream
-	11, // 26: meridian.v1.Deletion.unheard:type_name -> meridian.v1.UnheardNode
-	25, // 27: meridian.v1.Deletion.strays:type_name -> meridian.v1.StrayEvents
-	31, // 28: meridian.v1.StrayEvents.lane:type_name -> meridian.v1.Lane
-	25, // 29: meridian.v1.SettleDeletionRequest.strays:type_name -> meridian.v1.StrayEvents
-	8,  // 30: meridian.v1.StreamSettings.RegionRetentionEntry.value:type_name -> meridian.v1.RegionRetention
-	9,  // 31: meridian.v1.StreamService.CreateStream:input_type -> meridian.v1.CreateStreamRequest
-	12, // 32: meridian.v1.StreamService.GetStream:input_type -> meridian.v1.GetStreamRequest
-	14, // 33: meridian.v1.StreamService.ListStreams:input_type -> meridian.v1.ListStreamsRequest
-	16, // 34: meridian.v1.StreamService.UpdateStream:input_type -> meridian.v1.UpdateStreamRequest
-	18, // 35: meridian.v1.StreamService.DeleteStream:input_type -> meridian.v1.DeleteStreamRequest
-	20, // 36: meridian.v1.StreamService.TrimStream:input_type -> meridian.v1.TrimStreamRequest
-	22, // 37: meridian.v1.StreamService.ListDeletions:input_type -> meridian.v1.ListDeletionsRequest
-	26, // 38: meridian.v1.StreamService.SettleDeletion:input_type -> meridian.v1.SettleDeletionRequest
-	10, // 39: meridian.v1.StreamService.CreateStream:output_type -> meridian.v1.CreateStreamResponse
-	13, // 40: meridian.v1.StreamService.GetStream:output_type -> meridian.v1.GetStreamResponse
-	15, // 41: meridian.v1.StreamService.ListStreams:output_type -> meridian.v1.ListStreamsResponse
-	17, // 42: meridian.v1.StreamService.UpdateStream:output_type -> meridian.v1.UpdateStreamResponse
-	19, // 43: meridian.v1.StreamService.DeleteStream:output_type -> meridian.v1.DeleteStreamResponse
-	21, // 44: meridian.v1.StreamService.TrimStream:output_type -> meridian.v1.TrimStreamResponse
-	23, // 45: meridian.v1.StreamService.ListDeletions:output_type -> meridian.v1.ListDeletionsResponse
-	27, // 46: meridian.v1.StreamService.SettleDeletion:output_type -> meridian.v1.SettleDeletionResponse
-	39, // [39:47] is the sub-list for method output_type
-	31, // [31:39] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	8,  // 3: meridian.v1.Stream.shards:type_name -> meridian.v1.ShardRange
+	9,  // 4: meridian.v1.Stream.regions:type_name -> meridian.v1.StreamRegion
+	6,  // 5: meridian.v1.Stream.home:type_name -> meridian.v1.HomeStatus
+	7,  // 6: meridian.v1.HomeStatus.segments:type_name -> meridian.v1.HomeSegment
+	2,  // 7: meridian.v1.HomeSegment.kind:type_name -> meridian.v1.HomeSegment.Kind
+	3,  // 8: meridian.v1.StreamRegion.state:type_name -> meridian.v1.StreamRegion.State
+	32, // 9: meridian.v1.StreamSettings.labels:type_name -> meridian.v1.StreamSettings.LabelsEntry
+	33, // 10: meridian.v1.StreamSettings.region_retention:type_name -> meridian.v1.StreamSettings.RegionRetentionEntry
+	1,  // 11: meridian.v1.StreamSettings.cleanup_policy:type_name -> meridian.v1.CleanupPolicy
+	10, // 12: meridian.v1.StreamSettings.regions:type_name -> meridian.v1.StreamRegions
+	0,  // 13: meridian.v1.StreamSettings.priority:type_name -> meridian.v1.StreamPriority
+	5,  // 14: meridian.v1.StreamSettings.home:type_name -> meridian.v1.HomeSettings
+	34, // 15: meridian.v1.CreateStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	11, // 16: meridian.v1.CreateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
+	4,  // 17: meridian.v1.CreateStreamResponse.stream:type_name -> meridian.v1.Stream
+	15, // 18: meridian.v1.CreateStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
+	34, // 19: meridian.v1.GetStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	4,  // 20: meridian.v1.GetStreamResponse.stream:type_name -> meridian.v1.Stream
+	4,  // 21: meridian.v1.ListStreamsResponse.streams:type_name -> meridian.v1.Stream
+	34, // 22: meridian.v1.UpdateStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	11, // 23: meridian.v1.UpdateStreamRequest.settings:type_name -> meridian.v1.StreamSettings
+	4,  // 24: meridian.v1.UpdateStreamResponse.stream:type_name -> meridian.v1.Stream
+	34, // 25: meridian.v1.DeleteStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	15, // 26: meridian.v1.DeleteStreamResponse.unheard:type_name -> meridian.v1.UnheardNode
+	34, // 27: meridian.v1.TrimStreamRequest.stream:type_name -> meridian.v1.StreamRef
+	28, // 28: meridian.v1.ListDeletionsResponse.deletions:type_name -> meridian.v1.Deletion
+	4,  // 29: meridian.v1.Deletion.stream:type_name -> meridian.v1.Stream
+	15, // 30: meridian.v1.Deletion.unheard:type_name -> meridian.v1.UnheardNode
+	29, // 31: meridian.v1.Deletion.strays:type_name -> meridian.v1.StrayEvents
+	35, // 32: meridian.v1.StrayEvents.lane:type_name -> meridian.v1.Lane
+	29, // 33: meridian.v1.SettleDeletionRequest.strays:type_name -> meridian.v1.StrayEvents
+	12, // 34: meridian.v1.StreamSettings.RegionRetentionEntry.value:type_name -> meridian.v1.RegionRetention
+	13, // 35: meridian.v1.StreamService.CreateStream:input_type -> meridian.v1.CreateStreamRequest
+	16, // 36: meridian.v1.StreamService.GetStream:input_type -> meridian.v1.GetStreamRequest
+	18, // 37: meridian.v1.StreamService.ListStreams:input_type -> meridian.v1.ListStreamsRequest
+	20, // 38: meridian.v1.StreamService.UpdateStream:input_type -> meridian.v1.UpdateStreamRequest
+	22, // 39: meridian.v1.StreamService.DeleteStream:input_type -> meridian.v1.DeleteStreamRequest
+	24, // 40: meridian.v1.StreamService.TrimStream:input_type -> meridian.v1.TrimStreamRequest
+	26, // 41: meridian.v1.StreamService.ListDeletions:input_type -> meridian.v1.ListDeletionsRequest
+	30, // 42: meridian.v1.StreamService.SettleDeletion:input_type -> meridian.v1.SettleDeletionRequest
+	14, // 43: meridian.v1.StreamService.CreateStream:output_type -> meridian.v1.CreateStreamResponse
+	17, // 44: meridian.v1.StreamService.GetStream:output_type -> meridian.v1.GetStreamResponse
+	19, // 45: meridian.v1.StreamService.ListStreams:output_type -> meridian.v1.ListStreamsResponse
+	21, // 46: meridian.v1.StreamService.UpdateStream:output_type -> meridian.v1.UpdateStreamResponse
+	23, // 47: meridian.v1.StreamService.DeleteStream:output_type -> meridian.v1.DeleteStreamResponse
+	25, // 48: meridian.v1.StreamService.TrimStream:output_type -> meridian.v1.TrimStreamResponse
+	27, // 49: meridian.v1.StreamService.ListDeletions:output_type -> meridian.v1.ListDeletionsResponse
+	31, // 50: meridian.v1.StreamService.SettleDeletion:output_type -> meridian.v1.SettleDeletionResponse
+	43, // [43:51] is the sub-list for method output_type
+	35, // [35:43] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_streams_proto_init() }
@@ -2076,15 +2373,15 @@ func file_meridian_v1_streams_proto_init() {
 	}
 	file_meridian_v1_common_proto_init()
 	file_meridian_v1_streams_proto_msgTypes[0].OneofWrappers = []any{}
-	file_meridian_v1_streams_proto_msgTypes[4].OneofWrappers = []any{}
-	file_meridian_v1_streams_proto_msgTypes[5].OneofWrappers = []any{}
+	file_meridian_v1_streams_proto_msgTypes[7].OneofWrappers = []any{}
+	file_meridian_v1_streams_proto_msgTypes[8].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_streams_proto_rawDesc), len(file_meridian_v1_streams_proto_rawDesc)),
-			NumEnums:      3,
-			NumMessages:   27,
+			NumEnums:      4,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

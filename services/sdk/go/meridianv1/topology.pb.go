@@ -830,11 +830,347 @@ func (x *RegionStatus) GetCaughtUpInMs() uint64 {
 	return 0
 }
 
+// Request message for `MoveHome`.
+type MoveHomeRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Stream *StreamRef             `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	// Name of the new home region. Empty leaves the home where it is.
+	Region string `protobuf:"bytes,2,opt,name=region,proto3" json:"region,omitempty"`
+	// Does not wait for the current home. Its events that the new home does not have are appended when they arrive, and
+	// are marked as late. Replaces a move that is in progress.
+	Force bool `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
+	// The new `HomeSettings.automatic_failover`. Unset preserves the current value.
+	AutomaticFailover *bool `protobuf:"varint,4,opt,name=automatic_failover,json=automaticFailover,proto3,oneof" json:"automatic_failover,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *MoveHomeRequest) Reset() {
+	*x = MoveHomeRequest{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MoveHomeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MoveHomeRequest) ProtoMessage() {}
+
+func (x *MoveHomeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MoveHomeRequest.ProtoReflect.Descriptor instead.
+func (*MoveHomeRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *MoveHomeRequest) GetStream() *StreamRef {
+	if x != nil {
+		return x.Stream
+	}
+	return nil
+}
+
+func (x *MoveHomeRequest) GetRegion() string {
+	if x != nil {
+		return x.Region
+	}
+	return ""
+}
+
+func (x *MoveHomeRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
+func (x *MoveHomeRequest) GetAutomaticFailover() bool {
+	if x != nil && x.AutomaticFailover != nil {
+		return *x.AutomaticFailover
+	}
+	return false
+}
+
+// Response message for `MoveHome`.
+type MoveHomeResponse struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Stream *Stream                `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	// False if the stream already had this home and these settings.
+	Changed       bool `protobuf:"varint,2,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MoveHomeResponse) Reset() {
+	*x = MoveHomeResponse{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MoveHomeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MoveHomeResponse) ProtoMessage() {}
+
+func (x *MoveHomeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MoveHomeResponse.ProtoReflect.Descriptor instead.
+func (*MoveHomeResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *MoveHomeResponse) GetStream() *Stream {
+	if x != nil {
+		return x.Stream
+	}
+	return nil
+}
+
+func (x *MoveHomeResponse) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
+// Request message for `FailOverRegion`.
+type FailOverRegionRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Name of the region whose homes are moved.
+	From string `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
+	// Name of the new home region.
+	To string `protobuf:"bytes,2,opt,name=to,proto3" json:"to,omitempty"`
+	// Forces the moves even if `from` is reachable.
+	Force bool `protobuf:"varint,3,opt,name=force,proto3" json:"force,omitempty"`
+	// Only reports what the call would do.
+	DryRun        bool `protobuf:"varint,4,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailOverRegionRequest) Reset() {
+	*x = FailOverRegionRequest{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailOverRegionRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailOverRegionRequest) ProtoMessage() {}
+
+func (x *FailOverRegionRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailOverRegionRequest.ProtoReflect.Descriptor instead.
+func (*FailOverRegionRequest) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *FailOverRegionRequest) GetFrom() string {
+	if x != nil {
+		return x.From
+	}
+	return ""
+}
+
+func (x *FailOverRegionRequest) GetTo() string {
+	if x != nil {
+		return x.To
+	}
+	return ""
+}
+
+func (x *FailOverRegionRequest) GetForce() bool {
+	if x != nil {
+		return x.Force
+	}
+	return false
+}
+
+func (x *FailOverRegionRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+// Response message for `FailOverRegion`.
+type FailOverRegionResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the moves are forced.
+	Forced bool `protobuf:"varint,1,opt,name=forced,proto3" json:"forced,omitempty"`
+	// Number of streams that were moved, or would be in a dry run.
+	MovedCount uint64 `protobuf:"varint,2,opt,name=moved_count,json=movedCount,proto3" json:"moved_count,omitempty"`
+	// Number of streams whose home stays in `from`.
+	FailedCount uint64 `protobuf:"varint,3,opt,name=failed_count,json=failedCount,proto3" json:"failed_count,omitempty"`
+	// Up to 1,000 of these streams, with the failed ones first.
+	Moves []*HomeMove `protobuf:"bytes,4,rep,name=moves,proto3" json:"moves,omitempty"`
+	// True if at least one home was moved.
+	Changed       bool `protobuf:"varint,5,opt,name=changed,proto3" json:"changed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailOverRegionResponse) Reset() {
+	*x = FailOverRegionResponse{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailOverRegionResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailOverRegionResponse) ProtoMessage() {}
+
+func (x *FailOverRegionResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailOverRegionResponse.ProtoReflect.Descriptor instead.
+func (*FailOverRegionResponse) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *FailOverRegionResponse) GetForced() bool {
+	if x != nil {
+		return x.Forced
+	}
+	return false
+}
+
+func (x *FailOverRegionResponse) GetMovedCount() uint64 {
+	if x != nil {
+		return x.MovedCount
+	}
+	return 0
+}
+
+func (x *FailOverRegionResponse) GetFailedCount() uint64 {
+	if x != nil {
+		return x.FailedCount
+	}
+	return 0
+}
+
+func (x *FailOverRegionResponse) GetMoves() []*HomeMove {
+	if x != nil {
+		return x.Moves
+	}
+	return nil
+}
+
+func (x *FailOverRegionResponse) GetChanged() bool {
+	if x != nil {
+		return x.Changed
+	}
+	return false
+}
+
+// The result of moving one stream's home.
+type HomeMove struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Stream *StreamRef             `protobuf:"bytes,1,opt,name=stream,proto3" json:"stream,omitempty"`
+	// Why the home cannot be moved. Empty on success.
+	Error         string `protobuf:"bytes,2,opt,name=error,proto3" json:"error,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HomeMove) Reset() {
+	*x = HomeMove{}
+	mi := &file_meridian_v1_topology_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HomeMove) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HomeMove) ProtoMessage() {}
+
+func (x *HomeMove) ProtoReflect() protoreflect.Message {
+	mi := &file_meridian_v1_topology_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HomeMove.ProtoReflect.Descriptor instead.
+func (*HomeMove) Descriptor() ([]byte, []int) {
+	return file_meridian_v1_topology_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *HomeMove) GetStream() *StreamRef {
+	if x != nil {
+		return x.Stream
+	}
+	return nil
+}
+
+func (x *HomeMove) GetError() string {
+	if x != nil {
+		return x.Error
+	}
+	return ""
+}
+
 var File_meridian_v1_topology_proto protoreflect.FileDescriptor
 
 const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\n" +
-	"\x1ameridian/v1/topology.proto\x12\vmeridian.v1\x1a\x19meridian/v1/cluster.proto\x1a\x18meridian/v1/common.proto\"\xb6\x01\n" +
+	"\x1ameridian/v1/topology.proto\x12\vmeridian.v1\x1a\x19meridian/v1/cluster.proto\x1a\x18meridian/v1/common.proto\x1a\x19meridian/v1/streams.proto\"\xb6\x01\n" +
 	"\x10AddRegionRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bfounders\x18\x02 \x03(\rR\bfounders\x12\x16\n" +
@@ -892,7 +1228,31 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"waitingFor\x12.\n" +
 	"\abacklog\x18\x04 \x01(\v2\x14.meridian.v1.BacklogR\abacklog\x12*\n" +
 	"\x0fcaught_up_in_ms\x18\x05 \x01(\x04H\x00R\fcaughtUpInMs\x88\x01\x01B\x12\n" +
-	"\x10_caught_up_in_ms2\xcb\x05\n" +
+	"\x10_caught_up_in_ms\"\xba\x01\n" +
+	"\x0fMoveHomeRequest\x12.\n" +
+	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x16\n" +
+	"\x06region\x18\x02 \x01(\tR\x06region\x12\x14\n" +
+	"\x05force\x18\x03 \x01(\bR\x05force\x122\n" +
+	"\x12automatic_failover\x18\x04 \x01(\bH\x00R\x11automaticFailover\x88\x01\x01B\x15\n" +
+	"\x13_automatic_failover\"Y\n" +
+	"\x10MoveHomeResponse\x12+\n" +
+	"\x06stream\x18\x01 \x01(\v2\x13.meridian.v1.StreamR\x06stream\x12\x18\n" +
+	"\achanged\x18\x02 \x01(\bR\achanged\"j\n" +
+	"\x15FailOverRegionRequest\x12\x12\n" +
+	"\x04from\x18\x01 \x01(\tR\x04from\x12\x0e\n" +
+	"\x02to\x18\x02 \x01(\tR\x02to\x12\x14\n" +
+	"\x05force\x18\x03 \x01(\bR\x05force\x12\x17\n" +
+	"\adry_run\x18\x04 \x01(\bR\x06dryRun\"\xbb\x01\n" +
+	"\x16FailOverRegionResponse\x12\x16\n" +
+	"\x06forced\x18\x01 \x01(\bR\x06forced\x12\x1f\n" +
+	"\vmoved_count\x18\x02 \x01(\x04R\n" +
+	"movedCount\x12!\n" +
+	"\ffailed_count\x18\x03 \x01(\x04R\vfailedCount\x12+\n" +
+	"\x05moves\x18\x04 \x03(\v2\x15.meridian.v1.HomeMoveR\x05moves\x12\x18\n" +
+	"\achanged\x18\x05 \x01(\bR\achanged\"P\n" +
+	"\bHomeMove\x12.\n" +
+	"\x06stream\x18\x01 \x01(\v2\x16.meridian.v1.StreamRefR\x06stream\x12\x14\n" +
+	"\x05error\x18\x02 \x01(\tR\x05error2\xa8\b\n" +
 	"\x0fTopologyService\x12\xaa\x01\n" +
 	"\tAddRegion\x12\x1d.meridian.v1.AddRegionRequest\x1a\x1e.meridian.v1.AddRegionResponse\"^ڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$D\n" +
 	"\rregion {name}\x12\bfounders\x1a\x06shards\x1a\x0fhistory_from_ms\x1a\awitness\x1a\areplace\x12\x9b\x01\n" +
@@ -900,7 +1260,11 @@ const file_meridian_v1_topology_proto_rawDesc = "" +
 	"\x16shards for new streams\x12\x06shards*\achanged\x12\x97\x01\n" +
 	"\fRemoveRegion\x12 .meridian.v1.RemoveRegionRequest\x1a\x1a.meridian.v1.RegionRemoval\"Iڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$/\n" +
 	"\rregion {name}\x1a\x0fdiscard_history\x1a\x06cancel\x1a\x05force\x12l\n" +
-	"\x10GetRegionRemoval\x12$.meridian.v1.GetRegionRemovalRequest\x1a\x1a.meridian.v1.RegionRemoval\"\x16ڑ$\x12\x12\aoperate\x1a\acluster\x12e\n" +
+	"\x10GetRegionRemoval\x12$.meridian.v1.GetRegionRemovalRequest\x1a\x1a.meridian.v1.RegionRemoval\"\x16ڑ$\x12\x12\aoperate\x1a\acluster\x12\xb6\x01\n" +
+	"\bMoveHome\x12\x1c.meridian.v1.MoveHomeRequest\x1a\x1d.meridian.v1.MoveHomeResponse\"mڑ$\x18\x12\x0emanage-streams\x1a\x06stream\xe2\x91$M\n" +
+	"\x1f{stream.tenant}/{stream.stream}\x1a\x06region\x1a\x05force\x1a\x12automatic_failover*\achanged\x12\xa1\x01\n" +
+	"\x0eFailOverRegion\x12\".meridian.v1.FailOverRegionRequest\x1a#.meridian.v1.FailOverRegionResponse\"Fڑ$\x12\x12\aoperate\x1a\acluster\xe2\x91$,\n" +
+	"\rregion {from}\x12\x02to\x1a\x05force\x1a\adry_run*\achanged\x12e\n" +
 	"\vListRegions\x12\x1f.meridian.v1.ListRegionsRequest\x1a .meridian.v1.ListRegionsResponse\"\x13ڑ$\x0f\x12\x04view\x1a\aclusterBN\n" +
 	"\vmeridian.v1P\x01Z/meridian.internal/sdk/go/meridian/v1;meridianv1\xaa\x02\vMeridian.V1b\x06proto3"
 
@@ -916,7 +1280,7 @@ func file_meridian_v1_topology_proto_rawDescGZIP() []byte {
 	return file_meridian_v1_topology_proto_rawDescData
 }
 
-var file_meridian_v1_topology_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_meridian_v1_topology_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_meridian_v1_topology_proto_goTypes = []any{
 	(*AddRegionRequest)(nil),        // 0: meridian.v1.AddRegionRequest
 	(*AddRegionResponse)(nil),       // 1: meridian.v1.AddRegionResponse
@@ -930,32 +1294,47 @@ var file_meridian_v1_topology_proto_goTypes = []any{
 	(*ListRegionsRequest)(nil),      // 9: meridian.v1.ListRegionsRequest
 	(*ListRegionsResponse)(nil),     // 10: meridian.v1.ListRegionsResponse
 	(*RegionStatus)(nil),            // 11: meridian.v1.RegionStatus
-	(*Region)(nil),                  // 12: meridian.v1.Region
-	(*Backlog)(nil),                 // 13: meridian.v1.Backlog
+	(*MoveHomeRequest)(nil),         // 12: meridian.v1.MoveHomeRequest
+	(*MoveHomeResponse)(nil),        // 13: meridian.v1.MoveHomeResponse
+	(*FailOverRegionRequest)(nil),   // 14: meridian.v1.FailOverRegionRequest
+	(*FailOverRegionResponse)(nil),  // 15: meridian.v1.FailOverRegionResponse
+	(*HomeMove)(nil),                // 16: meridian.v1.HomeMove
+	(*Region)(nil),                  // 17: meridian.v1.Region
+	(*Backlog)(nil),                 // 18: meridian.v1.Backlog
+	(*StreamRef)(nil),               // 19: meridian.v1.StreamRef
+	(*Stream)(nil),                  // 20: meridian.v1.Stream
 }
 var file_meridian_v1_topology_proto_depIdxs = []int32{
-	12, // 0: meridian.v1.AddRegionResponse.region:type_name -> meridian.v1.Region
-	12, // 1: meridian.v1.RegionRemoval.region:type_name -> meridian.v1.Region
+	17, // 0: meridian.v1.AddRegionResponse.region:type_name -> meridian.v1.Region
+	17, // 1: meridian.v1.RegionRemoval.region:type_name -> meridian.v1.Region
 	7,  // 2: meridian.v1.RegionRemoval.losses:type_name -> meridian.v1.RemovalLosses
 	8,  // 3: meridian.v1.RemovalLosses.lanes:type_name -> meridian.v1.LaneLoss
 	11, // 4: meridian.v1.ListRegionsResponse.regions:type_name -> meridian.v1.RegionStatus
-	12, // 5: meridian.v1.RegionStatus.region:type_name -> meridian.v1.Region
-	13, // 6: meridian.v1.RegionStatus.backlog:type_name -> meridian.v1.Backlog
-	0,  // 7: meridian.v1.TopologyService.AddRegion:input_type -> meridian.v1.AddRegionRequest
-	2,  // 8: meridian.v1.TopologyService.SetShardCount:input_type -> meridian.v1.SetShardCountRequest
-	4,  // 9: meridian.v1.TopologyService.RemoveRegion:input_type -> meridian.v1.RemoveRegionRequest
-	5,  // 10: meridian.v1.TopologyService.GetRegionRemoval:input_type -> meridian.v1.GetRegionRemovalRequest
-	9,  // 11: meridian.v1.TopologyService.ListRegions:input_type -> meridian.v1.ListRegionsRequest
-	1,  // 12: meridian.v1.TopologyService.AddRegion:output_type -> meridian.v1.AddRegionResponse
-	3,  // 13: meridian.v1.TopologyService.SetShardCount:output_type -> meridian.v1.SetShardCountResponse
-	6,  // 14: meridian.v1.TopologyService.RemoveRegion:output_type -> meridian.v1.RegionRemoval
-	6,  // 15: meridian.v1.TopologyService.GetRegionRemoval:output_type -> meridian.v1.RegionRemoval
-	10, // 16: meridian.v1.TopologyService.ListRegions:output_type -> meridian.v1.ListRegionsResponse
-	12, // [12:17] is the sub-list for method output_type
-	7,  // [7:12] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	17, // 5: meridian.v1.RegionStatus.region:type_name -> meridian.v1.Region
+	18, // 6: meridian.v1.RegionStatus.backlog:type_name -> meridian.v1.Backlog
+	19, // 7: meridian.v1.MoveHomeRequest.stream:type_name -> meridian.v1.StreamRef
+	20, // 8: meridian.v1.MoveHomeResponse.stream:type_name -> meridian.v1.Stream
+	16, // 9: meridian.v1.FailOverRegionResponse.moves:type_name -> meridian.v1.HomeMove
+	19, // 10: meridian.v1.HomeMove.stream:type_name -> meridian.v1.StreamRef
+	0,  // 11: meridian.v1.TopologyService.AddRegion:input_type -> meridian.v1.AddRegionRequest
+	2,  // 12: meridian.v1.TopologyService.SetShardCount:input_type -> meridian.v1.SetShardCountRequest
+	4,  // 13: meridian.v1.TopologyService.RemoveRegion:input_type -> meridian.v1.RemoveRegionRequest
+	5,  // 14: meridian.v1.TopologyService.GetRegionRemoval:input_type -> meridian.v1.GetRegionRemovalRequest
+	12, // 15: meridian.v1.TopologyService.MoveHome:input_type -> meridian.v1.MoveHomeRequest
+	14, // 16: meridian.v1.TopologyService.FailOverRegion:input_type -> meridian.v1.FailOverRegionRequest
+	9,  // 17: meridian.v1.TopologyService.ListRegions:input_type -> meridian.v1.ListRegionsRequest
+	1,  // 18: meridian.v1.TopologyService.AddRegion:output_type -> meridian.v1.AddRegionResponse
+	3,  // 19: meridian.v1.TopologyService.SetShardCount:output_type -> meridian.v1.SetShardCountResponse
+	6,  // 20: meridian.v1.TopologyService.RemoveRegion:output_type -> meridian.v1.RegionRemoval
+	6,  // 21: meridian.v1.TopologyService.GetRegionRemoval:output_type -> meridian.v1.RegionRemoval
+	13, // 22: meridian.v1.TopologyService.MoveHome:output_type -> meridian.v1.MoveHomeResponse
+	15, // 23: meridian.v1.TopologyService.FailOverRegion:output_type -> meridian.v1.FailOverRegionResponse
+	10, // 24: meridian.v1.TopologyService.ListRegions:output_type -> meridian.v1.ListRegionsResponse
+	18, // [18:25] is the sub-list for method output_type
+	11, // [11:18] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_meridian_v1_topology_proto_init() }
@@ -965,15 +1344,17 @@ func file_meridian_v1_topology_proto_init() {
 	}
 	file_meridian_v1_cluster_proto_init()
 	file_meridian_v1_common_proto_init()
+	file_meridian_v1_streams_proto_init()
 	file_meridian_v1_topology_proto_msgTypes[8].OneofWrappers = []any{}
 	file_meridian_v1_topology_proto_msgTypes[11].OneofWrappers = []any{}
+	file_meridian_v1_topology_proto_msgTypes[12].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_meridian_v1_topology_proto_rawDesc), len(file_meridian_v1_topology_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

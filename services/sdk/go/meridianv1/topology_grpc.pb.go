@@ -25,6 +25,8 @@ const (
 	TopologyService_SetShardCount_FullMethodName    = "/meridian.v1.TopologyService/SetShardCount"
 	TopologyService_RemoveRegion_FullMethodName     = "/meridian.v1.TopologyService/RemoveRegion"
 	TopologyService_GetRegionRemoval_FullMethodName = "/meridian.v1.TopologyService/GetRegionRemoval"
+	TopologyService_MoveHome_FullMethodName         = "/meridian.v1.TopologyService/MoveHome"
+	TopologyService_FailOverRegion_FullMethodName   = "/meridian.v1.TopologyService/FailOverRegion"
 	TopologyService_ListRegions_FullMethodName      = "/meridian.v1.TopologyService/ListRegions"
 )
 
@@ -56,6 +58,19 @@ type TopologyServiceClient interface {
 	RemoveRegion(ctx context.Context, in *RemoveRegionRequest, opts ...grpc.CallOption) (*RegionRemoval, error)
 	// Reports what a region's removal is waiting for, or what a forced removal would lose. Queries every node.
 	GetRegionRemoval(ctx context.Context, in *GetRegionRemovalRequest, opts ...grpc.CallOption) (*RegionRemoval, error)
+	// Moves the home of a home stream, or switches its automatic failover on or off. Returns when the move has finished.
+	// Idempotent.
+	//
+	// Fails with CATALOG_REFUSED if the stream is not a home stream, if the region is not an active region of the stream,
+	// or if another move is in progress; with CATALOG_UNAVAILABLE if no majority of the catalog's voters is reachable;
+	// and with DEADLINE_EXCEEDED if the move could not finish, in which case the home stays where it was.
+	MoveHome(ctx context.Context, in *MoveHomeRequest, opts ...grpc.CallOption) (*MoveHomeResponse, error)
+	// Moves the homes of all streams, in all tenants, from one region to another. The moves are planned if the region is
+	// reachable, and forced if it is not. A stream that cannot be moved is reported, and does not stop the others.
+	// Idempotent.
+	//
+	// Fails with CATALOG_UNAVAILABLE if no majority of the catalog's voters is reachable.
+	FailOverRegion(ctx context.Context, in *FailOverRegionRequest, opts ...grpc.CallOption) (*FailOverRegionResponse, error)
 	// Lists all regions, including witnesses and removed regions, with the progress of those that are joining.
 	ListRegions(ctx context.Context, in *ListRegionsRequest, opts ...grpc.CallOption) (*ListRegionsResponse, error)
 }
@@ -108,6 +123,26 @@ func (c *topologyServiceClient) GetRegionRemoval(ctx context.Context, in *GetReg
 	return out, nil
 }
 
+func (c *topologyServiceClient) MoveHome(ctx context.Context, in *MoveHomeRequest, opts ...grpc.CallOption) (*MoveHomeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(MoveHomeResponse)
+	err := c.cc.Invoke(ctx, TopologyService_MoveHome_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *topologyServiceClient) FailOverRegion(ctx context.Context, in *FailOverRegionRequest, opts ...grpc.CallOption) (*FailOverRegionResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FailOverRegionResponse)
+	err := c.cc.Invoke(ctx, TopologyService_FailOverRegion_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *topologyServiceClient) ListRegions(ctx context.Context, in *ListRegionsRequest, opts ...grpc.CallOption) (*ListRegionsResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListRegionsResponse)
@@ -146,6 +181,19 @@ type TopologyServiceServer interface {
 	RemoveRegion(context.Context, *RemoveRegionRequest) (*RegionRemoval, error)
 	// Reports what a region's removal is waiting for, or what a forced removal would lose. Queries every node.
 	GetRegionRemoval(context.Context, *GetRegionRemovalRequest) (*RegionRemoval, error)
+	// Moves the home of a home stream, or switches its automatic failover on or off. Returns when the move has finished.
+	// Idempotent.
+	//
+	// Fails with CATALOG_REFUSED if the stream is not a home stream, if the region is not an active region of the stream,
+	// or if another move is in progress; with CATALOG_UNAVAILABLE if no majority of the catalog's voters is reachable;
+	// and with DEADLINE_EXCEEDED if the move could not finish, in which case the home stays where it was.
+	MoveHome(context.Context, *MoveHomeRequest) (*MoveHomeResponse, error)
+	// Moves the homes of all streams, in all tenants, from one region to another. The moves are planned if the region is
+	// reachable, and forced if it is not. A stream that cannot be moved is reported, and does not stop the others.
+	// Idempotent.
+	//
+	// Fails with CATALOG_UNAVAILABLE if no majority of the catalog's voters is reachable.
+	FailOverRegion(context.Context, *FailOverRegionRequest) (*FailOverRegionResponse, error)
 	// Lists all regions, including witnesses and removed regions, with the progress of those that are joining.
 	ListRegions(context.Context, *ListRegionsRequest) (*ListRegionsResponse, error)
 	mustEmbedUnimplementedTopologyServiceServer()
@@ -169,6 +217,12 @@ func (UnimplementedTopologyServiceServer) RemoveRegion(context.Context, *RemoveR
 }
 func (UnimplementedTopologyServiceServer) GetRegionRemoval(context.Context, *GetRegionRemovalRequest) (*RegionRemoval, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetRegionRemoval not implemented")
+}
+func (UnimplementedTopologyServiceServer) MoveHome(context.Context, *MoveHomeRequest) (*MoveHomeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method MoveHome not implemented")
+}
+func (UnimplementedTopologyServiceServer) FailOverRegion(context.Context, *FailOverRegionRequest) (*FailOverRegionResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method FailOverRegion not implemented")
 }
 func (UnimplementedTopologyServiceServer) ListRegions(context.Context, *ListRegionsRequest) (*ListRegionsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListRegions not implemented")
@@ -266,6 +320,42 @@ func _TopologyService_GetRegionRemoval_Handler(srv interface{}, ctx context.Cont
 	return interceptor(ctx, in, info, handler)
 }
 
+func _TopologyService_MoveHome_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(MoveHomeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TopologyServiceServer).MoveHome(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: TopologyService_MoveHome_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TopologyServiceServer).MoveHome(ctx, req.(*MoveHomeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _TopologyService_FailOverRegion_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FailOverRegionRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(TopologyServiceServer).FailOverRegion(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: TopologyService_FailOverRegion_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(TopologyServiceServer).FailOverRegion(ctx, req.(*FailOverRegionRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _TopologyService_ListRegions_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ListRegionsRequest)
 	if err := dec(in); err != nil {
@@ -306,6 +396,14 @@ var TopologyService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetRegionRemoval",
 			Handler:    _TopologyService_GetRegionRemoval_Handler,
+		},
+		{
+			MethodName: "MoveHome",
+			Handler:    _TopologyService_MoveHome_Handler,
+		},
+		{
+			MethodName: "FailOverRegion",
+			Handler:    _TopologyService_FailOverRegion_Handler,
 		},
 		{
 			MethodName: "ListRegions",

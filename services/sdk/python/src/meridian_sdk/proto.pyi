@@ -152,7 +152,30 @@ class Stream(Message):
     has_contract: bool
     shards: ShardRange
     regions: RepeatedCompositeFieldContainer[StreamRegion]
-    def __init__(self, *, id: int | None = ..., name: StreamRef | None = ..., settings: StreamSettings | None = ..., created_at_ms: int | None = ..., version: int | None = ..., effective_max_message_bytes: int | None = ..., effective_cleanup_policy: int | None = ..., has_contract: bool | None = ..., shards: ShardRange | None = ..., regions: Iterable[StreamRegion] | None = ...) -> None: ...
+    home: HomeStatus
+    def __init__(self, *, id: int | None = ..., name: StreamRef | None = ..., settings: StreamSettings | None = ..., created_at_ms: int | None = ..., version: int | None = ..., effective_max_message_bytes: int | None = ..., effective_cleanup_policy: int | None = ..., has_contract: bool | None = ..., shards: ShardRange | None = ..., regions: Iterable[StreamRegion] | None = ..., home: HomeStatus | None = ...) -> None: ...
+
+class HomeSettings(Message):
+    region: str
+    automatic_failover: bool
+    def __init__(self, *, region: str | None = ..., automatic_failover: bool | None = ...) -> None: ...
+
+class HomeStatus(Message):
+    term: int
+    moving_to: str
+    segments: RepeatedCompositeFieldContainer[HomeSegment]
+    def __init__(self, *, term: int | None = ..., moving_to: str | None = ..., segments: Iterable[HomeSegment] | None = ...) -> None: ...
+
+class HomeSegment(Message):
+    KIND_UNSPECIFIED: int
+    KIND_PLANNED: int
+    KIND_FORCED: int
+    KIND_LATE: int
+    region: str
+    kind: int
+    events: int
+    ended_at_ms: int
+    def __init__(self, *, region: str | None = ..., kind: int | None = ..., events: int | None = ..., ended_at_ms: int | None = ...) -> None: ...
 
 class ShardRange(Message):
     first: int
@@ -187,7 +210,8 @@ class StreamSettings(Message):
     regions: StreamRegions
     priority: int
     dead_letters_of: str
-    def __init__(self, *, partitions: int | None = ..., retention_ms: int | None = ..., retention_bytes: int | None = ..., labels: Mapping[str, str] | None = ..., region_retention: Mapping[str, RegionRetention] | None = ..., min_regions: int | None = ..., deletion_protection: bool | None = ..., max_message_bytes: int | None = ..., cleanup_policy: int | None = ..., regions: StreamRegions | None = ..., priority: int | None = ..., dead_letters_of: str | None = ...) -> None: ...
+    home: HomeSettings
+    def __init__(self, *, partitions: int | None = ..., retention_ms: int | None = ..., retention_bytes: int | None = ..., labels: Mapping[str, str] | None = ..., region_retention: Mapping[str, RegionRetention] | None = ..., min_regions: int | None = ..., deletion_protection: bool | None = ..., max_message_bytes: int | None = ..., cleanup_policy: int | None = ..., regions: StreamRegions | None = ..., priority: int | None = ..., dead_letters_of: str | None = ..., home: HomeSettings | None = ...) -> None: ...
 
 class RegionRetention(Message):
     retention_ms: int

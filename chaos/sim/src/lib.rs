@@ -8,6 +8,7 @@ pub mod check;
 mod cluster;
 pub mod coverage;
 mod delivery;
+pub mod homes;
 mod host;
 pub mod mutants;
 mod network;

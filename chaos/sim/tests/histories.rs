@@ -4,7 +4,10 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
+use meridian_sim::check::Invariant;
 use meridian_sim::coverage::Coverage;
+use meridian_sim::homes::{self, HomeMutant};
+use meridian_sim::trace::Trace;
 use meridian_sim::{has_planned_stops, mutants, run, topology};
 use meridian_types::mutant::Mutant;
 
@@ -73,6 +76,46 @@ fn invariants_hold_during_planned_stops() {
 #[test]
 fn ended_shard_need_not_reach_frames_that_only_a_former_member_skipped() {
     check_histories([4_900_001_619].into_iter(), &[]);
+}
+
+#[test]
+fn invariants_hold_while_a_home_moves() {
+    let mut coverage = Coverage::default();
+    for seed in seeds_to_run(100) {
+        let violation = homes::run_history(seed, None, &mut Trace::new(false), &mut coverage);
+        assert_eq!(violation, None, "MERIDIAN_SEED={seed}");
+    }
+    for label in [
+        "homes: a planned move finishes",
+        "homes: a forced move finishes",
+        "homes: late events are appended",
+        "homes: a move is cancelled",
+        "homes: a move is replaced",
+        "homes: the stream is updated during a move",
+        "homes: a proposal has no majority",
+        "homes: a replaced home appends an event",
+        "homes: a reader is told that it is past a cut",
+        "homes: a reader waits for a lagging node",
+    ] {
+        assert!(coverage.count(label) > 0 || std::env::var("MERIDIAN_SEED").is_ok(), "never met: {label}");
+    }
+}
+
+#[test]
+fn checkers_catch_mutants_of_home_moves() {
+    for (mutant, invariant) in [
+        (HomeMutant::CommitWithoutMajority, Invariant::OneOrder),
+        (HomeMutant::NoWriteFence, Invariant::PlannedMoveIsComplete),
+        (HomeMutant::ReaderNotTold, Invariant::OneOrder),
+        (HomeMutant::LaggingNodeDelivers, Invariant::OneOrder),
+        (HomeMutant::NoLateEvents, Invariant::EveryEventOrdered),
+    ] {
+        let is_caught = |seed| {
+            homes::run_history(seed, Some(mutant), &mut Trace::new(false), &mut Coverage::default())
+                .is_some_and(|violation| violation.invariant == invariant)
+        };
+        assert!((0..2000).any(is_caught), "{mutant:?} is not caught by the checker of {invariant}");
+    }
 }
 
 /// Checks that no seed violates an invariant, and that a full run reaches every expected label.

@@ -76,6 +76,12 @@ pub enum Invariant {
     SurvivorDataRetained,
     /// Invariant 11: no frame or position of a restricted stream reaches a region that may not store the stream.
     Residency,
+    /// Invariant 12: of two readers of a home stream, one has a prefix of the other's events or is told of a cut.
+    OneOrder,
+    /// Invariant 12: every acknowledged event of a home stream enters its order exactly once.
+    EveryEventOrdered,
+    /// Invariant 12: a planned move makes no event late while the fenced leader of the old home still leads.
+    PlannedMoveIsComplete,
     /// A region that leaves the cluster or a stream as planned has handed over all its events.
     DrainLosesNothing,
     /// A paused link appends nothing, and a limited link stays within its limit.
@@ -111,6 +117,9 @@ impl fmt::Display for Invariant {
             Self::RowsMatchLog => "rows are as the log says",
             Self::SurvivorDataRetained => "what survives stays",
             Self::Residency => "data residency",
+            Self::OneOrder => "one order for all readers",
+            Self::EveryEventOrdered => "every event is ordered once",
+            Self::PlannedMoveIsComplete => "a planned move makes no event late",
             Self::DrainLosesNothing => "a planned removal loses nothing",
             Self::LinkControls => "pauses and limits hold",
             Self::NoFault => "no fault without damage",

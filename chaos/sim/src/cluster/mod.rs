@@ -5,7 +5,7 @@
 //! node eventually applies.
 
 mod catalog;
-mod catalog_rows;
+pub(crate) mod catalog_rows;
 mod clients;
 mod crashes;
 mod damage;

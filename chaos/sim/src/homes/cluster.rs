@@ -1,0 +1,260 @@
+//! The model cluster of the home stream simulation: catalog replicas, mirrors, the network and their faults.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use meridian_metadata::catalog::{
+    Catalog, Change, Command, Genesis, HomeChange, MAX_FEATURE_LEVEL, Outcome, RegionRow, RequestId,
+    StreamSettings, UpdateStream,
+};
+use meridian_types::home::StreamHome;
+use meridian_types::{Cursor, Origin, Partition, TenantId, Timestamp};
+use meridian_wire::v1;
+use rand::RngExt as _;
+use uuid::Uuid;
+
+use super::moves::Fence;
+use super::{HomeMutant, HomeSim, STREAM};
+use crate::cluster::catalog_rows::{first_node_ids, node_row, region_id, region_name};
+use crate::node::CLUSTER_UUID;
+
+pub const NODES_PER_REGION: usize = 2;
+pub const MAX_PARTITIONS: u32 = 3;
+/// The correct time, in Unix milliseconds. Wrong clocks are up to ten years away from it.
+const START_TIME_MS: u64 = 1_800_000_000_000;
+const TEN_YEARS_MS: u64 = 10 * 365 * 24 * 3_600_000;
+
+pub struct Region {
+    pub origin: Origin,
+    /// The ends of the region's own lanes and of its mirrors. Every event in its own lanes is acknowledged.
+    pub stored: Cursor,
+    /// The node that leads the region's shards.
+    pub leader: usize,
+    pub leader_epoch: u64,
+    /// Whether a planned move took the home away, and the leader that was fenced for it still leads.
+    pub is_fenced: bool,
+    /// Regions reach each other only if they are on the same side of a network partition.
+    side: u8,
+    is_mirroring_stalled: bool,
+}
+
+impl Region {
+    pub fn new(index: usize) -> Self {
+        Self {
+            origin: Origin::first(region_id(index)),
+            stored: Cursor::start(STREAM),
+            leader: index * NODES_PER_REGION,
+            leader_epoch: 0,
+            is_fenced: false,
+            side: 0,
+            is_mirroring_stalled: false,
+        }
+    }
+
+    /// Returns the ends of the region's own lanes.
+    pub fn own_ends(&self) -> Cursor {
+        let mut ends = Cursor::start(STREAM);
+        for (lane, end) in self.stored.lanes().filter(|(lane, _)| lane.origin == self.origin) {
+            ends.set(lane.origin, lane.partition, end);
+        }
+        ends
+    }
+}
+
+pub struct Node {
+    pub catalog: Rc<Catalog>,
+    /// The old home's response for the planned move that this node is finishing.
+    pub fence: Option<Fence>,
+    /// Index of the last committed change that the node has applied.
+    applied: usize,
+    is_catalog_stalled: bool,
+    clock_ms: u64,
+}
+
+impl Node {
+    pub fn new(catalog: Rc<Catalog>) -> Self {
+        Self { catalog, fence: None, applied: 0, is_catalog_stalled: false, clock_ms: START_TIME_MS }
+    }
+
+    pub fn region_of(node: usize) -> usize {
+        node / NODES_PER_REGION
+    }
+}
+
+/// A command that is not committed yet.
+pub struct Proposal {
+    node: usize,
+    change: Change,
+    /// The fence on which the end of a planned move relies.
+    fence: Option<Fence>,
+}
+
+pub fn home_in(catalog: &Catalog) -> Arc<StreamHome> {
+    catalog.homes().get(STREAM).expect("the stream has a home").clone()
+}
+
+fn stream_settings(catalog: &Catalog) -> &StreamSettings {
+    &catalog.stream(STREAM).expect("the stream exists").settings
+}
+
+/// Applies a change to a copy of `catalog`. Returns `None` if the change is rejected or has no effect.
+fn with_change(catalog: &Catalog, request: u64, clock_ms: u64, change: Change) -> Option<Catalog> {
+    let (mut catalog, request_id) = (catalog.clone(), RequestId(Uuid::from_u128(request.into())));
+    let outcome = catalog.apply(Command { request_id, proposed_at: Timestamp(clock_ms), change }).ok()?;
+    (outcome != Outcome::HomesChanged(false)).then_some(catalog)
+}
+
+/// Returns a catalog with a home stream that has one partition, and its home in the first region.
+pub fn initial_catalog(region_count: usize) -> Catalog {
+    let region_row = |region| RegionRow::first_incarnation(region_id(region), region_name(region), 1);
+    let node_rows =
+        |region| first_node_ids(region, NODES_PER_REGION as u32).map(move |id| node_row(id, region));
+    let genesis = Change::Genesis(Genesis {
+        cluster: CLUSTER_UUID,
+        feature_level: MAX_FEATURE_LEVEL,
+        regions: (0..region_count).map(region_row).collect(),
+        nodes: (0..region_count).flat_map(node_rows).collect(),
+    });
+    let home = Some(v1::HomeSettings { region: region_name(0).to_string(), automatic_failover: false });
+    let create = Change::home(HomeChange::CreateStream(v1::CatalogCreateHomeStream {
+        tenant_id: TenantId::DEFAULT.0,
+        name: "orders".to_owned(),
+        settings: Some(v1::StreamSettings { partitions: 1, home, ..Default::default() }),
+    }));
+    with_change(&Catalog::default(), u64::MAX, START_TIME_MS, genesis)
+        .and_then(|catalog| with_change(&catalog, u64::MAX - 1, START_TIME_MS, create))
+        .expect("the catalog accepts the cluster and the stream")
+}
+
+impl HomeSim<'_> {
+    pub(super) fn committed_catalog(&self) -> &Catalog {
+        &self.committed[self.committed.len() - 1]
+    }
+
+    pub(super) fn is_connected(&self, region: usize, other: usize) -> bool {
+        self.regions[region].side == self.regions[other].side
+    }
+
+    fn reaches_majority(&self, node: usize) -> bool {
+        let reachable =
+            (0..self.regions.len()).filter(|other| self.is_connected(Node::region_of(node), *other));
+        reachable.count() > self.regions.len() / 2
+    }
+
+    /// Returns one of the partitions that a node knows.
+    pub(super) fn random_partition(&mut self, node: usize) -> Partition {
+        Partition(self.rng.random_range(0..stream_settings(&self.nodes[node].catalog).partitions))
+    }
+
+    pub(super) fn propose(&mut self, node: usize, change: Change, fence: Option<Fence>) {
+        self.proposals.push_back(Proposal { node, change, fence });
+    }
+
+    /// Commits one of the proposals, in any order. A proposal from a minority of the regions is lost.
+    pub(super) fn deliver_proposal(&mut self) {
+        let index = self.rng.random_range(0..self.proposals.len().max(1));
+        let Some(Proposal { node, change, fence }) = self.proposals.remove(index) else { return };
+        let clock_ms = self.nodes[node].clock_ms;
+        if self.reaches_majority(node) {
+            let before = home_in(self.committed_catalog());
+            if let Some(catalog) = with_change(self.committed_catalog(), self.step_count, clock_ms, change) {
+                self.committed.push(Rc::new(catalog));
+                self.observe_commit(&before, fence.as_ref());
+            }
+        } else if !self.has_mutant(HomeMutant::CommitWithoutMajority) {
+            self.coverage.record_hit("homes: a proposal has no majority");
+        } else if let Some(catalog) =
+            with_change(&self.nodes[node].catalog, self.step_count, clock_ms, change)
+        {
+            let catalog = Rc::new(catalog);
+            for other in 0..self.nodes.len() {
+                if self.is_connected(Node::region_of(node), Node::region_of(other)) {
+                    self.nodes[other].catalog = catalog.clone();
+                }
+            }
+        }
+    }
+
+    /// Lets a node apply some of the committed changes that it lacks.
+    pub(super) fn apply_catalog(&mut self, node: usize) {
+        if self.reaches_majority(node) && !self.nodes[node].is_catalog_stalled {
+            let node = &mut self.nodes[node];
+            node.applied = (node.applied + self.rng.random_range(1..4)).min(self.committed.len() - 1);
+            node.catalog = self.committed[node.applied].clone();
+        }
+    }
+
+    /// Copies a few events of each lane from another region, which is their origin or a relay.
+    pub(super) fn mirror(&mut self, region: usize) {
+        let source = self.rng.random_range(0..self.regions.len());
+        if self.is_connected(region, source) && !self.regions[region].is_mirroring_stalled {
+            let (source_ends, stored) =
+                (self.regions[source].stored.clone(), &mut self.regions[region].stored);
+            for (lane, end) in source_ends.lanes() {
+                let next = stored.next(lane.origin, lane.partition).plus(self.rng.random_range(0..8));
+                stored.advance(lane.origin, lane.partition, next.min(end));
+            }
+        }
+    }
+
+    pub(super) fn inject_fault(&mut self) {
+        let node = self.random_node();
+        let region = Node::region_of(node);
+        let fault = match self.rng.random_range(0..10) {
+            0 => {
+                self.regions.iter_mut().for_each(|region| region.side = self.rng.random_range(0..2));
+                "homes: the network is partitioned"
+            }
+            1 => {
+                self.regions[region].side = 2;
+                "homes: a region is isolated"
+            }
+            2 | 3 => {
+                self.regions.iter_mut().for_each(|region| region.side = 0);
+                "homes: the network recovers"
+            }
+            4 => {
+                self.regions
+                    .iter_mut()
+                    .for_each(|region| region.is_mirroring_stalled = self.rng.random_ratio(1, 4));
+                "homes: mirrors stall"
+            }
+            5 => {
+                self.nodes.iter_mut().for_each(|node| node.is_catalog_stalled = self.rng.random_ratio(1, 4));
+                "homes: catalog replicas stall"
+            }
+            6 => {
+                let region = &mut self.regions[region];
+                (region.leader, region.leader_epoch, region.is_fenced) =
+                    (node, region.leader_epoch + 1, false);
+                "homes: a shard leader is elected"
+            }
+            7 => {
+                self.nodes[node].clock_ms =
+                    START_TIME_MS - TEN_YEARS_MS + self.rng.random_range(0..2 * TEN_YEARS_MS);
+                "homes: a clock jumps"
+            }
+            8 => {
+                self.cancel_move(node);
+                "homes: a node's move timeout expires"
+            }
+            _ => {
+                let mut settings = stream_settings(&self.nodes[node].catalog).clone();
+                settings.partitions = MAX_PARTITIONS.min(settings.partitions + 1);
+                let update = UpdateStream { id: STREAM, settings, expected_version: None };
+                self.propose(node, Change::UpdateStream(update), None);
+                "homes: a partition is requested"
+            }
+        };
+        self.coverage.record_hit(fault);
+        self.trace.write_line(self.step_count * 1000, format_args!("{fault} (node {node})"));
+    }
+
+    /// Ends all faults except the wrong clocks.
+    pub(super) fn heal(&mut self) {
+        for region in &mut self.regions {
+            (region.side, region.is_mirroring_stalled) = (0, false);
+        }
+        self.nodes.iter_mut().for_each(|node| node.is_catalog_stalled = false);
+    }
+}

@@ -1,0 +1,151 @@
+//! Simulates the moves of a home stream, using the production catalog and `StreamHome`.
+//!
+//! The rest is a model. A lane is only its end offset, because the main simulation verifies that mirrors are prefixes
+//! of their lanes. Each step runs one random action, so any message can be delayed for any time.
+
+mod cluster;
+mod moves;
+mod readers;
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::rc::Rc;
+
+use meridian_metadata::catalog::Catalog;
+use meridian_types::StreamId;
+use rand::rngs::Xoshiro256PlusPlus as Rng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use self::cluster::{NODES_PER_REGION, Node, Proposal, Region, initial_catalog};
+use self::readers::Reader;
+use crate::check::{Invariant, Violation};
+use crate::coverage::Coverage;
+use crate::trace::Trace;
+
+const STREAM: StreamId = StreamId(1);
+const READER_COUNT: usize = 5;
+/// Number of steps during which events are published and faults are injected.
+const FAULT_PHASE_STEPS: u64 = 3_000;
+/// Number of steps after faults stop within which every reader must receive every event.
+const MAX_RECOVERY_STEPS: u64 = 50_000;
+
+/// A deliberate bug in the model, which shows that the checks depend on a part of the protocol.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HomeMutant {
+    /// Regions that are cut off from the majority commit catalog changes among themselves.
+    CommitWithoutMajority,
+    /// The home accepts events while it is moving.
+    NoWriteFence,
+    /// A reader that is past a cut continues without an error.
+    ReaderNotTold,
+    /// A node delivers events to a reader whose cursor has a home that the node does not know yet.
+    LaggingNodeDelivers,
+    /// The home does not append the events that arrive from earlier homes.
+    NoLateEvents,
+}
+
+/// The state of one history.
+struct HomeSim<'a> {
+    rng: Rng,
+    mutant: Option<HomeMutant>,
+    step_count: u64,
+    /// The catalog after each committed change.
+    committed: Vec<Rc<Catalog>>,
+    /// Commands on their way to the catalog's leader.
+    proposals: VecDeque<Proposal>,
+    regions: Vec<Region>,
+    /// The nodes of all regions, in the order of their regions.
+    nodes: Vec<Node>,
+    readers: Vec<Reader>,
+    violation: Option<Violation>,
+    coverage: &'a mut Coverage,
+    trace: &'a mut Trace,
+}
+
+/// Runs the home stream simulation for `seed`, and returns the first violation, if any.
+pub fn run_history(
+    seed: u64,
+    mutant: Option<HomeMutant>,
+    trace: &mut Trace,
+    coverage: &mut Coverage,
+) -> Option<Violation> {
+    let mut rng = Rng::seed_from_u64(seed.rotate_left(32));
+    let region_count = if rng.random() { 3 } else { 5 };
+    let steps_per_fault = rng.random_range(20..200);
+    let steps_per_move = rng.random_range(50..400);
+    let catalog = Rc::new(initial_catalog(region_count));
+    let mut sim = HomeSim {
+        rng,
+        mutant,
+        step_count: 0,
+        proposals: VecDeque::new(),
+        regions: (0..region_count).map(Region::new).collect(),
+        nodes: (0..region_count * NODES_PER_REGION).map(|_| Node::new(catalog.clone())).collect(),
+        readers: (0..READER_COUNT).map(Reader::new).collect(),
+        committed: vec![catalog],
+        violation: None,
+        coverage,
+        trace,
+    };
+    while sim.violation.is_none() && sim.has_faults() {
+        if sim.one_in(steps_per_fault) {
+            sim.inject_fault();
+        }
+        if sim.one_in(steps_per_move) {
+            sim.request_move();
+        }
+        sim.step();
+    }
+    sim.heal();
+    while sim.violation.is_none()
+        && sim.step_count < FAULT_PHASE_STEPS + MAX_RECOVERY_STEPS
+        && !(sim.step_count.is_multiple_of(100) && sim.readers_have_finished())
+    {
+        sim.step();
+    }
+    sim.check_final_order();
+    sim.violation
+}
+
+impl HomeSim<'_> {
+    fn step(&mut self) {
+        self.step_count += 1;
+        let node = self.random_node();
+        match self.rng.random_range(0..16) {
+            0..3 if self.has_faults() => self.publish(node),
+            0..6 => self.mirror(Node::region_of(node)),
+            6 => self.deliver_proposal(),
+            7..10 => self.apply_catalog(node),
+            10..13 => self.run_mover(node),
+            _ => self.step_reader(),
+        }
+    }
+
+    fn has_faults(&self) -> bool {
+        self.step_count < FAULT_PHASE_STEPS
+    }
+
+    fn has_mutant(&self, mutant: HomeMutant) -> bool {
+        self.mutant == Some(mutant)
+    }
+
+    fn one_in(&mut self, count: u32) -> bool {
+        self.rng.random_ratio(1, count)
+    }
+
+    fn random_node(&mut self) -> usize {
+        self.rng.random_range(0..self.nodes.len())
+    }
+
+    fn log(&mut self, message: fmt::Arguments<'_>) {
+        self.trace.write_line(self.step_count * 1000, format_args!("homes: {message}"));
+    }
+
+    /// Records a violation, unless there is an earlier one.
+    fn fail(&mut self, invariant: Invariant, message: String) {
+        if self.violation.is_none() {
+            self.log(format_args!("violation of {invariant}: {message}"));
+            self.violation = Some(Violation { invariant, message });
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! Models the write fence of `shard/task` and the mover of `admin/homes`, and checks that planned moves are complete.
+
+use meridian_metadata::catalog::{Change, HomeChange};
+use meridian_types::Cursor;
+use meridian_types::home::{Move, SegmentKind, StreamHome};
+use meridian_wire::v1;
+use rand::RngExt as _;
+
+use super::cluster::{Node, home_in};
+use super::{HomeMutant, HomeSim, STREAM};
+use crate::check::Invariant;
+use crate::cluster::catalog_rows::{region_id, region_index};
+
+/// The old home's response to `ReadFencedEnds`.
+pub struct Fence {
+    /// The revision of the home that began the move.
+    revision: u64,
+    /// The epoch of the leader that responded. The fence does not bind a later leader.
+    leader_epoch: u64,
+    ends: Cursor,
+}
+
+impl HomeSim<'_> {
+    /// Publishes an event at a node, which forwards it to the region that it takes to be the home.
+    pub(super) fn publish(&mut self, node: usize) {
+        let target = region_index(home_in(&self.nodes[node].catalog).origin.region);
+        let (origin, leader) = (self.regions[target].origin, self.regions[target].leader);
+        let home = home_in(&self.nodes[leader].catalog);
+        let is_accepted = home.accepts_events_from(origin)
+            || (self.has_mutant(HomeMutant::NoWriteFence) && home.origin == origin);
+        if !is_accepted || !self.is_connected(Node::region_of(node), target) {
+            return;
+        }
+        if self.regions[target].is_fenced {
+            self.fail(
+                Invariant::PlannedMoveIsComplete,
+                format!("{origin} appends an event after a planned move"),
+            );
+        }
+        if home_in(self.committed_catalog()).origin != origin {
+            self.coverage.record_hit("homes: a replaced home appends an event");
+        }
+        let partition = self.random_partition(leader);
+        let stored = &mut self.regions[target].stored;
+        stored.set(origin, partition, stored.next(origin, partition).plus(1));
+    }
+
+    /// Requests a move, as an operator or an automatic failover does, whether or not another one is in progress.
+    pub(super) fn request_move(&mut self) {
+        let node = self.random_node();
+        if self.one_in(4) {
+            let take_over = Move { to: region_id(Node::region_of(node)), is_forced: true };
+            self.begin_move(node, take_over, Some(home_in(&self.nodes[node].catalog).revision));
+        } else {
+            let to = region_id(self.rng.random_range(0..self.regions.len()));
+            let is_forced = self.one_in(3);
+            self.begin_move(node, Move { to, is_forced }, None);
+        }
+    }
+
+    fn begin_move(&mut self, node: usize, Move { to, is_forced }: Move, revision: Option<u64>) {
+        let begin =
+            v1::CatalogBeginMove { stream_id: STREAM.0, region: to.0.into(), forced: is_forced, revision };
+        self.propose(node, Change::home(HomeChange::BeginMove(begin)), None);
+    }
+
+    /// Proposes to finish the move that a node knows of, or to cancel it if `ends` is `None`.
+    fn end_move(&mut self, node: usize, ends: Option<&Cursor>, fence: Option<Fence>) {
+        let revision = home_in(&self.nodes[node].catalog).revision;
+        let ends = ends.map(Cursor::to_bytes).unwrap_or_default().into();
+        let end = v1::CatalogEndMove { stream_id: STREAM.0, revision, ends };
+        self.propose(node, Change::home(HomeChange::EndMove(end)), fence);
+    }
+
+    pub(super) fn cancel_move(&mut self, node: usize) {
+        self.end_move(node, None, None);
+    }
+
+    /// Takes the next step of a move to a node's region, or begins to append late events. Every node does this, because
+    /// a deposed leader of the placement group may not know that it is deposed.
+    pub(super) fn run_mover(&mut self, node: usize) {
+        let (home, region) = (home_in(&self.nodes[node].catalog), Node::region_of(node));
+        let origin = self.regions[region].origin;
+        match home.pending_move {
+            Some(pending_move) if pending_move.to != origin.region => {}
+            Some(Move { is_forced: true, .. }) => {
+                self.end_move(node, Some(&self.unordered_ends(region, &home)), None);
+            }
+            Some(_) => match self.nodes[node].fence.take().filter(|fence| fence.revision == home.revision) {
+                Some(fence) if self.regions[region].stored.has_reached(&fence.ends) => {
+                    self.end_move(node, Some(&self.unordered_ends(region, &home)), Some(fence));
+                }
+                fence => self.nodes[node].fence = fence.or_else(|| self.read_fenced_ends(region, &home)),
+            },
+            None if home.origin == origin && !self.has_mutant(HomeMutant::NoLateEvents) => {
+                if self.unordered_ends(region, &home).lanes().any(|(lane, _)| lane.origin != origin) {
+                    self.begin_move(node, Move { to: origin.region, is_forced: false }, Some(home.revision));
+                }
+            }
+            None => {}
+        }
+    }
+
+    /// Returns `None` unless the old home is reachable from `region`, and its leader knows of the move.
+    fn read_fenced_ends(&self, region: usize, home: &StreamHome) -> Option<Fence> {
+        let index = region_index(home.origin.region);
+        let old_home = &self.regions[index];
+        let knows_move = home_in(&self.nodes[old_home.leader].catalog).revision >= home.revision;
+        (knows_move && self.is_connected(region, index)).then(|| Fence {
+            revision: home.revision,
+            leader_epoch: old_home.leader_epoch,
+            ends: old_home.own_ends(),
+        })
+    }
+
+    /// Returns the end of each lane in which `region` stores events that are not part of a segment yet.
+    fn unordered_ends(&self, region: usize, home: &StreamHome) -> Cursor {
+        let (mut ends, origins) = (Cursor::start(STREAM), home.origins());
+        for (lane, end) in self.regions[region].stored.lanes() {
+            if origins.contains(&lane.origin) && end > home.ordered_end(lane.partition, lane.origin) {
+                ends.set(lane.origin, lane.partition, end);
+            }
+        }
+        ends
+    }
+
+    /// Records the last committed change, and checks that it left no event behind if it finished a planned move.
+    pub(super) fn observe_commit(&mut self, before: &StreamHome, fence: Option<&Fence>) {
+        let home = home_in(self.committed_catalog());
+        let new_segments = &home.segments[before.segments.len()..];
+        let StreamHome { origin, term, pending_move, .. } = &*home;
+        self.log(format_args!("term {term} in {origin}, {pending_move:?}, new segments {new_segments:?}"));
+        for segment in new_segments {
+            self.coverage.record_hit(match segment.kind {
+                SegmentKind::Planned => "homes: a planned move finishes",
+                SegmentKind::Forced => "homes: a forced move finishes",
+                SegmentKind::Late => "homes: late events are appended",
+            });
+        }
+        if before.pending_move.is_some() && new_segments.is_empty() {
+            self.coverage.record_hit(match pending_move {
+                None => "homes: a move is cancelled",
+                Some(_) if home.revision > before.revision => "homes: a move is replaced",
+                Some(_) => "homes: the stream is updated during a move",
+            });
+        }
+        let old_home = &mut self.regions[region_index(before.origin.region)];
+        if fence.is_some_and(|fence| fence.leader_epoch == old_home.leader_epoch) {
+            old_home.is_fenced = true;
+            let ends = old_home.own_ends();
+            if ends.lanes().any(|(lane, end)| end != home.ordered_end(lane.partition, lane.origin)) {
+                let message =
+                    format!("the planned move to term {term} leaves events of {} behind", before.origin);
+                self.fail(Invariant::PlannedMoveIsComplete, message);
+            }
+        }
+        self.regions[region_index(origin.region)].is_fenced = false;
+    }
+}

@@ -1,0 +1,157 @@
+//! Models the readers of a home stream as `gateway/subscribe` serves them, and checks that they agree on its order.
+
+use meridian_types::home::StreamHome;
+use meridian_types::{Cursor, Offset, Origin, Partition};
+use rand::RngExt as _;
+
+use super::cluster::{MAX_PARTITIONS, Node, home_in};
+use super::{HomeMutant, HomeSim, STREAM};
+use crate::check::Invariant;
+
+/// A reader reconnects to a random node once in this many of its steps, on average.
+const STEPS_PER_RECONNECT: u32 = 6;
+
+type EventId = (Origin, Offset);
+
+pub struct Reader {
+    node: usize,
+    cursor: Cursor,
+    /// The term in which the node last checked the cursor. 0 for a new subscription.
+    checked_term: u16,
+    /// The events of each partition as they arrived, except those that an error has told the reader to read again.
+    received: [Vec<EventId>; MAX_PARTITIONS as usize],
+}
+
+impl Reader {
+    pub fn new(node: usize) -> Self {
+        Self { node, cursor: Cursor::start(STREAM), checked_term: 0, received: Default::default() }
+    }
+
+    /// Returns the cursor to resume from if the reader is past a cut, like the detail of BAD_CURSOR.
+    fn cursor_at_cut(&self, home: &StreamHome) -> Option<Cursor> {
+        let prefix = home.longest_prefix(&self.cursor);
+        let was_home = |origin| home.segments.iter().any(|segment| segment.origin == origin);
+        let is_past_cut = self
+            .cursor
+            .lanes()
+            .any(|(lane, next)| prefix.next(lane.origin, lane.partition) < next && was_home(lane.origin));
+        is_past_cut.then_some(prefix)
+    }
+
+    fn rewind(&mut self, cursor: Cursor) {
+        for (partition, events) in (0..).map(Partition).zip(&mut self.received) {
+            events.retain(|(origin, offset)| *offset < cursor.next(*origin, partition));
+        }
+        self.cursor = cursor;
+    }
+
+    /// Whether the reader has events of a home that `home` does not list yet.
+    fn is_ahead_of(&self, home: &StreamHome) -> bool {
+        let origins = home.origins();
+        self.cursor.lanes().any(|(lane, next)| next > Offset::ZERO && !origins.contains(&lane.origin))
+    }
+
+    /// Receives up to `max_events` of the next events in a partition's order, as far as they are `stored`.
+    fn read(&mut self, home: &StreamHome, stored: &Cursor, partition: Partition, max_events: u64) {
+        let span = home.unfinished_span(partition, |span| self.cursor.next(span.origin, partition));
+        let from = self.cursor.next(span.origin, partition);
+        let end = from.plus(max_events).min(span.lane_end).min(stored.next(span.origin, partition));
+        self.received[partition.0 as usize]
+            .extend((from.0..end.0).map(|offset| (span.origin, Offset(offset))));
+        self.cursor.advance(span.origin, partition, end);
+    }
+
+    /// Returns a partition in which neither reader has a prefix of the other's events.
+    fn diverges_from(&self, other: &Self) -> Option<usize> {
+        let mut partitions = self.received.iter().zip(&other.received);
+        partitions.position(|(events, others)| !events.starts_with(others) && !others.starts_with(events))
+    }
+}
+
+impl HomeSim<'_> {
+    pub(super) fn step_reader(&mut self) {
+        let index = self.rng.random_range(0..self.readers.len());
+        if self.one_in(STEPS_PER_RECONNECT) {
+            (self.readers[index].node, self.readers[index].checked_term) = (self.random_node(), 0);
+        }
+        let node = self.readers[index].node;
+        let home = home_in(&self.nodes[node].catalog);
+        if std::mem::replace(&mut self.readers[index].checked_term, home.term) != home.term
+            && !self.has_mutant(HomeMutant::ReaderNotTold)
+            && let Some(cursor) = self.readers[index].cursor_at_cut(&home)
+        {
+            self.coverage.record_hit("homes: a reader is told that it is past a cut");
+            self.log(format_args!("node {node} in term {} tells reader {index} of a cut", home.term));
+            self.readers[index].rewind(cursor);
+        }
+        if self.readers[index].is_ahead_of(&home) && !self.has_mutant(HomeMutant::LaggingNodeDelivers) {
+            self.coverage.record_hit("homes: a reader waits for a lagging node");
+        } else {
+            let (partition, max_events) = (self.random_partition(node), self.rng.random_range(1..20));
+            let stored = &self.regions[Node::region_of(node)].stored;
+            self.readers[index].read(&home, stored, partition, max_events);
+        }
+        self.check_readers_agree(index);
+    }
+
+    /// Compares a reader with the others. A reader whose node has not learnt of the last move cannot have been told of
+    /// its cut yet, so it is compared later.
+    fn check_readers_agree(&mut self, index: usize) {
+        let (term, reader) = (home_in(self.committed_catalog()).term, &self.readers[index]);
+        let mut others = self.readers.iter().enumerate().filter(|(_, other)| other.checked_term >= term);
+        if reader.checked_term >= term
+            && let Some((other_index, partition)) =
+                others.find_map(|(other_index, other)| Some((other_index, reader.diverges_from(other)?)))
+        {
+            let message =
+                format!("readers {index} and {other_index} have different orders in partition {partition}");
+            self.fail(Invariant::OneOrder, message);
+        }
+    }
+
+    /// Whether no move is in progress, and every reader has every acknowledged event and knows the last move.
+    pub(super) fn readers_have_finished(&self) -> bool {
+        let home = home_in(self.committed_catalog());
+        let has_finished = |reader: &Reader| {
+            reader.checked_term == home.term
+                && self.regions.iter().all(|region| reader.cursor.has_reached(&region.own_ends()))
+        };
+        home.pending_move.is_none() && self.readers.iter().all(has_finished)
+    }
+
+    /// Checks that each reader has received every acknowledged event once, at its stream offset.
+    pub(super) fn check_final_order(&mut self) {
+        let home = home_in(self.committed_catalog());
+        if let Some(pending_move) = home.pending_move {
+            self.fail(Invariant::Liveness, format!("{pending_move:?} does not finish"));
+        }
+        for partition in (0..MAX_PARTITIONS).map(Partition) {
+            let lanes = self
+                .regions
+                .iter()
+                .map(|region| (region.origin, region.stored.next(region.origin, partition)));
+            let acknowledged: Vec<EventId> = lanes
+                .flat_map(|(origin, end)| (0..end.0).map(move |offset| (origin, Offset(offset))))
+                .collect();
+            let mut order = acknowledged.clone();
+            order.sort_by_cached_key(|(origin, offset)| home.stream_offset(partition, *origin, *offset));
+            for index in 0..self.readers.len() {
+                let mut events = self.readers[index].received[partition.0 as usize].clone();
+                let is_in_order = events == order;
+                events.sort_unstable();
+                if events != acknowledged {
+                    let message = format!(
+                        "reader {index} has {} events of partition {partition}, which are not the {} acknowledged ones",
+                        events.len(),
+                        acknowledged.len()
+                    );
+                    self.fail(Invariant::EveryEventOrdered, message);
+                } else if !is_in_order {
+                    let message =
+                        format!("reader {index} has partition {partition} out of stream offset order");
+                    self.fail(Invariant::OneOrder, message);
+                }
+            }
+        }
+    }
+}

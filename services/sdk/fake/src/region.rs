@@ -162,6 +162,7 @@ impl State {
         let stream_metadata = v1::Stream {
             id: self.last_stream_id,
             name: stream_ref.cloned(),
+            home: settings.home.is_some().then(|| v1::HomeStatus { term: 1, ..v1::HomeStatus::default() }),
             settings: Some(settings),
             created_at_ms: now_ms,
             version: 1,
@@ -183,7 +184,11 @@ impl State {
         if request.expected_version != 0 && request.expected_version != stream.metadata.version {
             return Err(ApiError::new(Reason::VersionConflict, "the stream is not at the expected version"));
         }
-        stream.metadata.settings = Some(settings);
+        let home = stream.metadata.settings.as_ref().and_then(|current| current.home.clone());
+        if settings.home.is_some() && settings.home != home {
+            return Err(ApiError::new(Reason::InvalidArgument, "an update cannot change the stream's home"));
+        }
+        stream.metadata.settings = Some(v1::StreamSettings { home, ..settings });
         stream.metadata.version += 1;
         stream.resize_partitions();
         self.change_count += 1;

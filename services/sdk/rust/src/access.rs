@@ -3,24 +3,14 @@
 use meridian_wire::v1::access_service_client::AccessServiceClient;
 use meridian_wire::v1::{self, Grant};
 use meridian_wire::{ApiError, Reason};
-use tonic::{Response, Status};
 
-use crate::calls::{all_rows, call};
-use crate::client::Channel;
+use crate::calls::{all_rows, call, service};
+use crate::homes::explain_unimplemented;
 use crate::residency::active_regions;
 use crate::{Admin, SdkError};
 
-type AccessClient = AccessServiceClient<Channel>;
-
 impl Admin {
-    async fn access<T, F>(&self, call: impl Fn(AccessClient) -> F) -> Result<T, SdkError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let timeout = self.client().options().attempt_timeout;
-        let response = self.client().call(timeout, |channel| call(AccessServiceClient::new(channel))).await?;
-        Ok(response.value)
-    }
+    service!(access, AccessServiceClient);
 
     /// Returns the principal that this client is authenticated as.
     ///
@@ -96,6 +86,21 @@ impl Admin {
     pub async fn tenant_regions(&self, name: &str) -> Result<Vec<v1::StreamRegion>, SdkError> {
         let tenant = self.list_tenants().await?.into_iter().find(|tenant| tenant.name == name);
         Ok(tenant.map(|tenant| tenant.regions).unwrap_or_default())
+    }
+
+    /// Replaces the defaults for the topics and consumer groups that a tenant's Kafka clients create. Returns `false`
+    /// if nothing changed. [`Admin::list_tenants`] reports the current defaults.
+    ///
+    /// # Errors
+    /// [`SdkError`], with [`Reason::VersionUnsupported`] if the node runs a release before 0.3.0.
+    pub async fn set_kafka_defaults(
+        &self,
+        tenant: &str,
+        defaults: v1::KafkaDefaults,
+    ) -> Result<bool, SdkError> {
+        let request = v1::SetKafkaDefaultsRequest { tenant: tenant.to_owned(), defaults: Some(defaults) };
+        let response = call!(self.access, set_kafka_defaults, request);
+        Ok(response.map_err(|error| explain_unimplemented(error, "set Kafka defaults"))?.changed)
     }
 
     /// Lists the tenants in which this client has any permission.

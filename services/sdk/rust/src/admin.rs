@@ -4,11 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use meridian_types::{Cursor, Lane, NodeId, Offset, ShardId, StreamId};
+use meridian_wire::v1::stream_service_client::StreamServiceClient;
 use meridian_wire::v1::{self, StreamSettings};
 use meridian_wire::{ApiError, Reason};
 
 use crate::SdkError;
+use crate::calls::{all_rows, call};
 use crate::client::{CallOutcome, Channel, Client, ClusterClient, TargetNodes, cluster_client, streams};
+use crate::homes::old_release_error;
 use crate::residency::{PLACEMENT_FEATURE_LEVEL, check_placement_applied, has_placement, unsupported_error};
 
 /// Timeout of a digest call. It is long because a digest reads the whole lane range from disk.
@@ -94,18 +97,24 @@ impl Admin {
         settings: StreamSettings,
     ) -> Result<v1::CreateStreamResponse, SdkError> {
         self.check_placement_supported(stream, &settings).await?;
+        let needs_home = settings.home.is_some();
+        if needs_home && self.has_older_nodes().await? {
+            return Err(old_release_error(&format!("create home stream {stream}")));
+        }
         let request = v1::CreateStreamRequest {
             stream: Some(self.client.stream_ref(stream).await?),
             settings: Some(settings),
             timeout_ms: self.request_timeout_ms(),
         };
-        let response = self
-            .call(|channel| {
-                let request = request.clone();
-                async move { streams(channel).create_stream(request).await }
-            })
-            .await?;
+        let response = call!(self.call_streams, create_stream, request)?;
         check_placement_applied(stream, request.settings.as_ref(), response.value.stream.as_ref())?;
+        if needs_home && response.value.stream.as_ref().is_some_and(|stream| stream.home.is_none()) {
+            let message = format!(
+                "stream {stream} exists, but has no home, because a node older than release 0.3.0 ignored it. \
+                 Upgrade all nodes, then delete the stream and create it again"
+            );
+            return Err(ApiError::new(Reason::VersionUnsupported, message).into());
+        }
         // Report a retried call as having created the stream, because an interrupted attempt may have done so.
         let created = response.value.created || response.retried;
         Ok(v1::CreateStreamResponse { created, ..response.value })
@@ -117,15 +126,18 @@ impl Admin {
         stream: &str,
         settings: &StreamSettings,
     ) -> Result<(), SdkError> {
-        if !has_placement(settings) {
-            return Ok(());
+        if has_placement(settings) && self.has_older_nodes().await? {
+            return Err(unsupported_error(stream, "nothing was changed"));
         }
+        Ok(())
+    }
+
+    /// Whether any node runs a release before 0.3.0.
+    async fn has_older_nodes(&self) -> Result<bool, SdkError> {
         match self.topology().await {
-            Ok(topology) if topology.supported_feature_level < PLACEMENT_FEATURE_LEVEL => {
-                Err(unsupported_error(stream, "nothing was changed"))
-            }
+            Ok(topology) => Ok(topology.supported_feature_level < PLACEMENT_FEATURE_LEVEL),
             // The fake server has no topology.
-            Ok(_) | Err(SdkError::Foreign { .. }) => Ok(()),
+            Err(SdkError::Foreign { .. }) => Ok(false),
             Err(error) => Err(error),
         }
     }
@@ -136,12 +148,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn get_stream(&self, stream: &str) -> Result<v1::Stream, SdkError> {
         let request = v1::GetStreamRequest { stream: Some(self.client.stream_ref(stream).await?) };
-        let response = self
-            .call(|channel| {
-                let request = request.clone();
-                async move { streams(channel).get_stream(request).await }
-            })
-            .await?;
+        let response = call!(self.call_streams, get_stream, request)?;
         require_field(response.value.stream, "stream").inspect(|stream| self.client.record_shards(stream))
     }
 
@@ -175,33 +182,13 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn list_streams(&self) -> Result<Vec<v1::Stream>, SdkError> {
-        let mut all_streams = Vec::new();
-        let mut page_token = String::new();
-        loop {
-            let tenant = self.client.tenant().await?.into();
-            let request =
-                v1::ListStreamsRequest { tenant, page_token: page_token.clone(), ..Default::default() };
-            let response = self
-                .call(|channel| {
-                    let request = request.clone();
-                    async move { streams(channel).list_streams(request).await }
-                })
-                .await?
-                .value;
-            all_streams.extend(response.streams);
-            if response.next_page_token.is_empty() {
-                return Ok(all_streams);
-            }
-            if response.next_page_token == page_token {
-                return Err(SdkError::Protocol(
-                    "cannot list the streams: the node returned the same page token twice".to_owned(),
-                ));
-            }
-            page_token = response.next_page_token;
-        }
+        let tenant = self.client.tenant().await?.into();
+        let request = v1::ListStreamsRequest { tenant, ..Default::default() };
+        all_rows!(self.call_streams.value, list_streams, request, streams)
     }
 
     /// Replaces all settings of a stream. If `expected_version` is not 0, the stream must be at that version.
+    /// `settings.home` must be unset or have its current value; see [`Admin::move_home`].
     ///
     /// # Errors
     /// [`SdkError`], with [`Reason::VersionConflict`] if the stream is at a different version.
@@ -219,12 +206,7 @@ impl Admin {
             has_region_retention: true,
             has_min_regions: true,
         };
-        let response = self
-            .call(|channel| {
-                let request = request.clone();
-                async move { streams(channel).update_stream(request).await }
-            })
-            .await;
+        let response = call!(self.call_streams, update_stream, request);
         match response {
             Ok(response) => {
                 check_placement_applied(stream, Some(&settings), response.value.stream.as_ref())?;
@@ -234,8 +216,9 @@ impl Admin {
             // If the stream has the next version and the requested settings, report success.
             Err(SdkError::Refused(error)) if error.reason == Reason::VersionConflict => {
                 let current_stream = self.get_stream(stream).await?;
+                let home = current_stream.settings.as_ref().and_then(|current| current.home.clone());
                 if current_stream.version == expected_version + 1
-                    && current_stream.settings.as_ref() == Some(&settings)
+                    && current_stream.settings == Some(StreamSettings { home, ..settings })
                 {
                     Ok(current_stream)
                 } else {
@@ -285,11 +268,11 @@ impl Admin {
         let request = v1::DeleteStreamRequest { stream, timeout_ms: self.request_timeout_ms(), stream_id };
         let has_attempted = std::sync::atomic::AtomicBool::new(false);
         let response = self
-            .call(|channel| {
+            .call_streams(|mut service| {
                 let (request, is_retry) =
                     (request.clone(), has_attempted.swap(true, std::sync::atomic::Ordering::Relaxed));
                 async move {
-                    match streams(channel).delete_stream(request).await {
+                    match service.delete_stream(request).await {
                         // This is a retry, so assume that an earlier attempt deleted the stream and its response was
                         // lost.
                         Err(status) if is_retry && is_not_found(&status) => {
@@ -310,11 +293,7 @@ impl Admin {
     pub async fn trim_stream(&self, stream: &str, before: &Cursor) -> Result<(), SdkError> {
         let stream = Some(self.client.stream_ref(stream).await?);
         let request = v1::TrimStreamRequest { stream, before: before.to_bytes().into() };
-        let send_trim_request = |channel| {
-            let request = request.clone();
-            async move { streams(channel).trim_stream(request).await }
-        };
-        self.call(send_trim_request).await.map(|_| ())
+        call!(self.call_streams, trim_stream, request).map(|_| ())
     }
 
     /// Lists the stream deletions that some node may not have applied yet, with any events that this region accepted
@@ -323,24 +302,9 @@ impl Admin {
     /// # Errors
     /// [`SdkError`]. An older node that does not support this call causes [`SdkError::Foreign`].
     pub async fn list_deletions(&self) -> Result<Vec<v1::Deletion>, SdkError> {
-        let mut deletions = Vec::new();
-        let mut page_token = String::new();
-        loop {
-            let tenant = self.client.tenant().await?.into();
-            let request = v1::ListDeletionsRequest { tenant, page_size: 0, page_token };
-            let response = self
-                .call(|channel| {
-                    let request = request.clone();
-                    async move { streams(channel).list_deletions(request).await }
-                })
-                .await?
-                .value;
-            deletions.extend(response.deletions);
-            if response.next_page_token.is_empty() {
-                return Ok(deletions);
-            }
-            page_token = response.next_page_token;
-        }
+        let tenant = self.client.tenant().await?.into();
+        let request = v1::ListDeletionsRequest { tenant, ..Default::default() };
+        all_rows!(self.call_streams.value, list_deletions, request, deletions)
     }
 
     /// Resolves the events that were accepted after their stream was deleted, by marking them as republished or
@@ -355,11 +319,7 @@ impl Admin {
     ) -> Result<(), SdkError> {
         let tenant = self.client.tenant().await?.into();
         let request = v1::SettleDeletionRequest { tenant, stream_id: stream.0, strays };
-        let call = |channel| {
-            let request = request.clone();
-            async move { streams(channel).settle_deletion(request).await }
-        };
-        self.call(call).await.map(|_| ())
+        call!(self.call_streams, settle_deletion, request).map(|_| ())
     }
 
     /// Returns the cluster's regions and nodes, as seen by one node of this region.
@@ -367,10 +327,7 @@ impl Admin {
     /// # Errors
     /// [`SdkError`] if the request fails.
     pub async fn topology(&self) -> Result<v1::GetTopologyResponse, SdkError> {
-        let response = self
-            .call_cluster(|mut cluster| async move { cluster.get_topology(v1::GetTopologyRequest {}).await })
-            .await?;
-        Ok(response.value)
+        Ok(call!(self.call_cluster, get_topology, v1::GetTopologyRequest {})?.value)
     }
 
     /// Lists this region's shards and mirrors with their leaders, as seen by one node, and the progress of that node's
@@ -392,9 +349,7 @@ impl Admin {
     }
 
     async fn fetch_shards(&self, request: v1::ListShardsRequest) -> Result<v1::ListShardsResponse, SdkError> {
-        let response =
-            self.call_cluster(|mut cluster| async move { cluster.list_shards(request).await }).await?;
-        Ok(response.value)
+        Ok(call!(self.call_cluster, list_shards, request)?.value)
     }
 
     /// Adds a node to the cluster, or updates the addresses of an existing node. The call is idempotent.
@@ -405,13 +360,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn add_node(&self, request: v1::AddNodeRequest) -> Result<bool, SdkError> {
         let request = v1::AddNodeRequest { timeout_ms: self.request_timeout_ms(), ..request };
-        let response = self
-            .call_cluster(|mut cluster| {
-                let request = request.clone();
-                async move { cluster.add_node(request).await }
-            })
-            .await?;
-        Ok(response.value.added)
+        Ok(call!(self.call_cluster, add_node, request)?.value.added)
     }
 
     /// Moves all replicas and shard leaders off a node so that it can be removed. With `undo`, returns the node to
@@ -423,7 +372,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn drain_node(&self, node: NodeId, undo: bool) -> Result<(), SdkError> {
         let request = v1::DrainNodeRequest { node: node.0, undo };
-        self.call_cluster(|mut cluster| async move { cluster.drain_node(request).await }).await.map(|_| ())
+        call!(self.call_cluster, drain_node, request).map(|_| ())
     }
 
     /// Permanently removes a drained or lost node from its region. The call is idempotent.
@@ -432,7 +381,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn remove_node(&self, node: NodeId) -> Result<(), SdkError> {
         let request = v1::RemoveNodeRequest { node: node.0 };
-        self.call_cluster(|mut cluster| async move { cluster.remove_node(request).await }).await.map(|_| ())
+        call!(self.call_cluster, remove_node, request).map(|_| ())
     }
 
     /// Moves one replica of a shard to another node.
@@ -448,7 +397,7 @@ impl Admin {
             from: from.0,
             to: target.0,
         };
-        self.call_cluster(|mut cluster| async move { cluster.move_shard(request).await }).await.map(|_| ())
+        call!(self.call_cluster, move_shard, request).map(|_| ())
     }
 
     /// Sets the region's replication factor: the number of replicas of each shard and mirror. Returns once the change
@@ -459,9 +408,7 @@ impl Admin {
     #[doc(alias = "replication_factor")]
     pub async fn set_replication(&self, replicas: u32) -> Result<(), SdkError> {
         let request = v1::SetReplicationRequest { replicas };
-        self.call_cluster(|mut cluster| async move { cluster.set_replication(request).await })
-            .await
-            .map(|_| ())
+        call!(self.call_cluster, set_replication, request).map(|_| ())
     }
 
     /// Restores a region that lost a majority of its nodes. Returns the region's new incarnation.
@@ -470,13 +417,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     pub async fn restore_region(&self, request: v1::RestoreRegionRequest) -> Result<u32, SdkError> {
         let request = v1::RestoreRegionRequest { timeout_ms: self.request_timeout_ms(), ..request };
-        let response = self
-            .call_cluster(|mut cluster| {
-                let request = request.clone();
-                async move { cluster.restore_region(request).await }
-            })
-            .await?;
-        Ok(response.value.incarnation)
+        Ok(call!(self.call_cluster, restore_region, request)?.value.incarnation)
     }
 
     /// Returns the replication lag of this region's links.
@@ -485,10 +426,7 @@ impl Admin {
     /// [`SdkError`] if the request fails.
     #[doc(alias = "replication_lag")]
     pub async fn lag(&self) -> Result<v1::GetLagResponse, SdkError> {
-        let response = self
-            .call_cluster(|mut cluster| async move { cluster.get_lag(v1::GetLagRequest {}).await })
-            .await?;
-        Ok(response.value)
+        Ok(call!(self.call_cluster, get_lag, v1::GetLagRequest {})?.value)
     }
 
     /// Returns the status of all regions and the links between them, with `history` of past samples (at most one hour).
@@ -501,9 +439,7 @@ impl Admin {
     pub async fn world(&self, history: Duration) -> Result<v1::GetWorldResponse, SdkError> {
         let request =
             v1::GetWorldRequest { history_ms: u64::try_from(history.as_millis()).unwrap_or(u64::MAX) };
-        let response =
-            self.call_cluster(|mut cluster| async move { cluster.get_world(request).await }).await?;
-        Ok(response.value)
+        Ok(call!(self.call_cluster, get_world, request)?.value)
     }
 
     /// Returns a node's version, disk usage, settings and metrics. Select the node with [`Admin::at`].
@@ -520,9 +456,7 @@ impl Admin {
     /// See [`Admin::world`].
     #[doc(alias = "inspect_node")]
     pub async fn examine(&self, request: v1::GetNodeRequest) -> Result<v1::GetNodeResponse, SdkError> {
-        let response =
-            self.call_cluster(|mut cluster| async move { cluster.get_node(request).await }).await?;
-        Ok(response.value)
+        Ok(call!(self.call_cluster, get_node, request)?.value)
     }
 
     /// Lists the lanes of a stream, with the offsets that this region stores.
@@ -545,12 +479,7 @@ impl Admin {
     async fn fetch_lanes(&self, stream: &str, this_node_only: bool) -> Result<Vec<LaneExtent>, SdkError> {
         let request =
             v1::ListLanesRequest { stream: Some(self.client.stream_ref(stream).await?), this_node_only };
-        let response = self
-            .call_cluster(|mut cluster| {
-                let request = request.clone();
-                async move { cluster.list_lanes(request).await }
-            })
-            .await?;
+        let response = call!(self.call_cluster, list_lanes, request)?;
         response.value.lanes.iter().map(lane_extent).collect()
     }
 
@@ -566,11 +495,7 @@ impl Admin {
     ) -> Result<v1::GetRetentionResponse, SdkError> {
         let stream = Some(self.client.stream_ref(stream).await?);
         let request = v1::GetRetentionRequest { stream, what_if };
-        let call = |mut cluster: ClusterClient| {
-            let request = request.clone();
-            async move { cluster.get_retention(request).await }
-        };
-        Ok(self.call_cluster(call).await?.value)
+        Ok(call!(self.call_cluster, get_retention, request)?.value)
     }
 
     /// Lets this region's consumers skip the stalled transactions of a stream. The request's `stream` field is ignored.
@@ -584,11 +509,7 @@ impl Admin {
     ) -> Result<v1::SkipTransactionsResponse, SdkError> {
         let stream = Some(self.client.stream_ref(stream).await?);
         let request = v1::SkipTransactionsRequest { stream, ..request };
-        let call = |mut cluster: ClusterClient| {
-            let request = request.clone();
-            async move { cluster.skip_transactions(request).await }
-        };
-        match self.call_cluster(call).await {
+        match call!(self.call_cluster, skip_transactions, request) {
             Err(SdkError::Foreign { code, .. }) if code == "Unimplemented" => {
                 let message = "cannot skip transactions: this node runs an older release; upgrade all nodes in the \
                  node's region";
@@ -603,20 +524,9 @@ impl Admin {
     /// # Errors
     /// [`SdkError`]. An older node that does not support this call causes [`SdkError::Foreign`].
     pub async fn list_gaps(&self) -> Result<Vec<v1::RegionGap>, SdkError> {
-        let (mut gaps, mut page_token) = (Vec::new(), String::new());
-        loop {
-            let request = v1::ListGapsRequest { tenant: self.client.tenant().await?.into(), page_token };
-            let call = |mut cluster: ClusterClient| {
-                let request = request.clone();
-                async move { cluster.list_gaps(request).await }
-            };
-            let response = self.call_cluster(call).await?.value;
-            gaps.extend(response.gaps);
-            if response.next_page_token.is_empty() {
-                return Ok(gaps);
-            }
-            page_token = response.next_page_token;
-        }
+        let tenant = self.client.tenant().await?.into();
+        let request = v1::ListGapsRequest { tenant, ..Default::default() };
+        all_rows!(self.call_cluster.value, list_gaps, request, gaps)
     }
 
     /// Computes the digest of a lane's frames whose first offset is in `[start, end)`, reading them from disk.
@@ -651,11 +561,14 @@ impl Admin {
         u64::try_from(options.retry_for.min(options.attempt_timeout).as_millis()).unwrap_or(u64::MAX)
     }
 
-    async fn call<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<CallOutcome<T>, SdkError>
+    async fn call_streams<T, F>(
+        &self,
+        call: impl Fn(StreamServiceClient<Channel>) -> F,
+    ) -> Result<CallOutcome<T>, SdkError>
     where
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
-        self.client.call(self.client.options().attempt_timeout, call).await
+        self.client.call(self.client.options().attempt_timeout, |channel| call(streams(channel))).await
     }
 
     pub(crate) fn client(&self) -> &Client {

@@ -2,38 +2,18 @@
 
 use meridian_wire::v1;
 use meridian_wire::v1::backup_service_client::BackupServiceClient;
-use tonic::{Response, Status};
+use meridian_wire::v1::group_service_client::GroupServiceClient;
 
-use crate::calls::{all_rows, call};
-use crate::client::{Channel, groups};
+use crate::calls::{all_rows, call, service};
+use crate::client::MAX_MESSAGE_BYTES;
 use crate::{Admin, SdkError};
 
 /// Maximum size of one response page of a consumer group's state.
 const MAX_STATE_PAGE_BYTES: usize = 64 << 20;
 
 impl Admin {
-    async fn call_backup_service<T, F>(
-        &self,
-        call: impl Fn(BackupServiceClient<Channel>) -> F,
-    ) -> Result<T, SdkError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let call_on_channel =
-            |channel| call(BackupServiceClient::new(channel).max_decoding_message_size(MAX_STATE_PAGE_BYTES));
-        Ok(self.client().call(self.client().options().attempt_timeout, call_on_channel).await?.value)
-    }
-
-    async fn call_group_listing<T, F>(
-        &self,
-        call: impl Fn(v1::group_service_client::GroupServiceClient<Channel>) -> F,
-    ) -> Result<T, SdkError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let timeout = self.client().options().attempt_timeout;
-        Ok(self.client().call(timeout, |channel| call(groups(channel))).await?.value)
-    }
+    service!(call_backup_service, BackupServiceClient, MAX_STATE_PAGE_BYTES);
+    service!(call_group_listing, GroupServiceClient, MAX_MESSAGE_BYTES);
 
     /// Lists the tenant's groups in another region, using this region's mirrors. Nodes before release 0.3.0 list the
     /// groups of their own region instead.

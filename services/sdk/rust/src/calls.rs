@@ -1,6 +1,19 @@
 //! Macros for idempotent admin calls. In each macro, `$admin` is an `Admin`, and `$service` names its method that calls
 //! one gRPC service with retries.
 
+/// Defines such a method for a generated client, optionally with a maximum response size.
+macro_rules! service {
+    ($service:ident, $client:ident $(, $max_bytes:expr)?) => {
+        async fn $service<T, F>(&self, call: impl Fn($client<$crate::client::Channel>) -> F) -> Result<T, SdkError>
+        where
+            F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+        {
+            let attempt = |channel| call($client::new(channel)$(.max_decoding_message_size($max_bytes))?);
+            Ok(self.client().call(self.client().options().attempt_timeout, attempt).await?.value)
+        }
+    };
+}
+
 /// Makes one unary gRPC call through the admin client, with retries.
 macro_rules! call {
     ($admin:ident.$service:ident, $call:ident, $request:expr) => {{
@@ -14,14 +27,19 @@ macro_rules! call {
     }};
 }
 
-/// Fetches all pages of a listing, and returns the first response with the items of the later pages appended.
+/// Fetches all pages of a listing, and returns the first response with the items of the later pages appended. If
+/// `$service` wraps the response, `$field` selects it.
 macro_rules! all_pages {
-    ($admin:ident.$service:ident, $call:ident, $request:expr, $rows:ident) => {{
+    ($admin:ident.$service:ident $(.$field:ident)?, $call:ident, $request:expr, $rows:ident) => {{
         let mut request = $request;
-        let mut merged = $crate::calls::call!($admin.$service, $call, request)?;
+        let mut merged = $crate::calls::call!($admin.$service, $call, request)? $(.$field)?;
         while !merged.next_page_token.is_empty() {
             request.page_token = merged.next_page_token;
-            let page = $crate::calls::call!($admin.$service, $call, request)?;
+            let page = $crate::calls::call!($admin.$service, $call, request)? $(.$field)?;
+            if page.next_page_token == request.page_token {
+                let message = concat!("cannot list the ", stringify!($rows), ": the node returned the same page token twice");
+                return Err($crate::SdkError::Protocol(message.to_owned()));
+            }
             merged.$rows.extend(page.$rows);
             merged.next_page_token = page.next_page_token;
         }
@@ -31,9 +49,9 @@ macro_rules! all_pages {
 
 /// Fetches all pages of a listing, and returns only the listed items.
 macro_rules! all_rows {
-    ($admin:ident.$service:ident, $call:ident, $request:expr, $rows:ident) => {
-        Ok($crate::calls::all_pages!($admin.$service, $call, $request, $rows).$rows)
+    ($admin:ident.$service:ident $(.$field:ident)?, $call:ident, $request:expr, $rows:ident) => {
+        Ok($crate::calls::all_pages!($admin.$service $(.$field)?, $call, $request, $rows).$rows)
     };
 }
 
-pub(crate) use {all_pages, all_rows, call};
+pub(crate) use {all_pages, all_rows, call, service};

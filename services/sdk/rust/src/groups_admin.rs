@@ -7,6 +7,7 @@ use meridian_wire::v1::group_service_client::GroupServiceClient;
 use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Response, Status};
 
+use crate::calls::{all_rows, call};
 use crate::client::{CallOutcome, Channel, groups};
 use crate::groups::{scope_of, start_of};
 use crate::{Admin, GroupScope, SdkError, StartFrom};
@@ -34,11 +35,7 @@ impl Admin {
             start: Some(start_of(&from)),
             scope: scope_of(scope).into(),
         };
-        let send_create_request = |mut groups: GroupClient| {
-            let request = request.clone();
-            async move { groups.create_group(request).await }
-        };
-        let response = self.call_groups(send_create_request).await?;
+        let response = call!(self.call_groups, create_group, request)?;
         // If the call was retried, an interrupted earlier attempt may have created the group, so count it as new.
         let is_new = !response.value.existed || response.retried;
         Ok((require_group(response.value.group)?, is_new))
@@ -91,11 +88,7 @@ impl Admin {
         &self,
         request: v1::UpdateGroupRequest,
     ) -> Result<CallOutcome<v1::UpdateGroupResponse>, SdkError> {
-        let call = |mut groups: GroupClient| {
-            let request = request.clone();
-            async move { groups.update_group(request).await }
-        };
-        self.call_groups(call).await
+        call!(self.call_groups, update_group, request)
     }
 
     /// Returns a group's members, positions and consumer lag, as seen by this region.
@@ -107,11 +100,7 @@ impl Admin {
             stream: Some(self.client().stream_ref(stream).await?),
             group: group.to_owned(),
         };
-        let call = |mut groups: GroupClient| {
-            let request = request.clone();
-            async move { groups.get_group(request).await }
-        };
-        require_group(self.call_groups(call).await?.value.group)
+        require_group(call!(self.call_groups, get_group, request)?.value.group)
     }
 
     /// Lists the groups of one stream, or of all streams that the principal can see. Fetches every page.
@@ -123,29 +112,8 @@ impl Admin {
             Some(stream) => self.client().stream_ref(stream).await?,
             None => v1::StreamRef { tenant: self.client().tenant().await?.into(), stream: String::new() },
         };
-        let (mut summaries, mut page_token) = (Vec::new(), String::new());
-        loop {
-            let request = v1::ListGroupsRequest {
-                stream: Some(stream.clone()),
-                page_token: page_token.clone(),
-                ..v1::ListGroupsRequest::default()
-            };
-            let call = |mut groups: GroupClient| {
-                let request = request.clone();
-                async move { groups.list_groups(request).await }
-            };
-            let response = self.call_groups(call).await?.value;
-            summaries.extend(response.groups);
-            if response.next_page_token.is_empty() {
-                return Ok(summaries);
-            }
-            if response.next_page_token == page_token {
-                return Err(SdkError::Protocol(
-                    "cannot list the groups: the node returned the same page token twice".to_owned(),
-                ));
-            }
-            page_token = response.next_page_token;
-        }
+        let request = v1::ListGroupsRequest { stream: Some(stream), ..Default::default() };
+        all_rows!(self.call_groups.value, list_groups, request, groups)
     }
 
     /// Resets the position of a group that has no members. Reports how many events will be redelivered and how many
@@ -166,11 +134,7 @@ impl Admin {
             to: Some(start_of(&to)),
             dry_run,
         };
-        let call = |mut groups: GroupClient| {
-            let request = request.clone();
-            async move { groups.reset_group(request).await }
-        };
-        Ok(self.call_groups(call).await?.value)
+        Ok(call!(self.call_groups, reset_group, request)?.value)
     }
 
     /// Sets a group's position and note (application metadata) for each lane in the cursor. Other lanes are unchanged.
@@ -199,11 +163,7 @@ impl Admin {
             may_go_back: true,
             notes,
         };
-        let call = |mut groups: GroupClient| {
-            let request = request.clone();
-            async move { groups.commit(request).await }
-        };
-        Ok(self.call_groups(call).await?.value.lost.is_empty())
+        Ok(call!(self.call_groups, commit, request)?.value.lost.is_empty())
     }
 
     /// Deletes a group and its committed positions.

@@ -69,6 +69,7 @@ pub mod fake;
 mod fault;
 mod groups;
 mod groups_admin;
+mod homes;
 mod links;
 mod node_errors;
 mod options;

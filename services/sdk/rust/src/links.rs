@@ -2,23 +2,12 @@
 
 use meridian_wire::v1;
 use meridian_wire::v1::link_service_client::LinkServiceClient;
-use tonic::{Response, Status};
 
-use crate::calls::call;
-use crate::client::Channel;
+use crate::calls::{call, service};
 use crate::{Admin, SdkError};
 
 impl Admin {
-    async fn call_link_service<T, F>(
-        &self,
-        call: impl Fn(LinkServiceClient<Channel>) -> F,
-    ) -> Result<T, SdkError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let timeout = self.client().options().attempt_timeout;
-        Ok(self.client().call(timeout, |channel| call(LinkServiceClient::new(channel))).await?.value)
-    }
+    service!(call_link_service, LinkServiceClient);
 
     /// Lists the settings of all links, one for each direction. [`Admin::world`] reports their state and lag.
     ///

@@ -10,6 +10,7 @@ use meridian_wire::v1::{self, subscribe_request, subscribe_start};
 use tonic::{Response, Status};
 use uuid::Uuid;
 
+use crate::calls::call;
 use crate::client::{CallOutcome, Channel, events, queue_client};
 use crate::{Admin, SdkError, StartFrom};
 
@@ -43,11 +44,7 @@ impl Admin {
             start_cursor,
             start_latest: from == StartFrom::End,
         };
-        let send_request = |mut queues: QueueClient| {
-            let request = request.clone();
-            async move { queues.put_queue(request).await }
-        };
-        let response = self.call_queue_service(send_request).await?;
+        let response = call!(self.call_queue_service, put_queue, request)?;
         // If the call was retried, the interrupted attempt may have created the queue, so count it as new.
         let was_created = !response.value.existed || response.retried;
         let settings = response.value.settings;
@@ -73,11 +70,7 @@ impl Admin {
             lane: Some(lane.into()),
             offset: offset.0,
         };
-        let send_request = |mut queues: QueueClient| {
-            let request = request.clone();
-            async move { queues.get_queued_event(request).await }
-        };
-        Ok(self.call_queue_service(send_request).await?.value)
+        Ok(call!(self.call_queue_service, get_queued_event, request)?.value)
     }
 
     /// Returns dead letters to their queue for new attempts, up to the given limit. A limit of 0 means all dead letters
@@ -99,11 +92,7 @@ impl Admin {
             max_events,
             call_id: Bytes::copy_from_slice(Uuid::new_v4().as_bytes()),
         };
-        let send_request = |mut queues: QueueClient| {
-            let request = request.clone();
-            async move { queues.redrive(request).await }
-        };
-        Ok(self.call_queue_service(send_request).await?.value)
+        Ok(call!(self.call_queue_service, redrive, request)?.value)
     }
 
     /// Returns a cursor that points, in each lane, at the first batch with an event at or after `time_ms`. A queue can
@@ -140,7 +129,7 @@ impl Admin {
     pub async fn put_share_group_settings(&self, settings: v1::ShareGroupSettings) -> Result<(), SdkError> {
         let tenant = self.client().tenant().await?.into();
         let request = v1::PutShareGroupSettingsRequest { tenant, settings: Some(settings) };
-        crate::calls::call!(self.call_queue_service, put_share_group_settings, request).map(drop)
+        call!(self.call_queue_service, put_share_group_settings, request).map(drop)
     }
 
     /// Lists the stored settings of the tenant's Kafka share groups.
@@ -150,7 +139,7 @@ impl Admin {
     pub async fn list_share_group_settings(&self) -> Result<Vec<v1::ShareGroupSettings>, SdkError> {
         let tenant = self.client().tenant().await?.into();
         let request = v1::ListShareGroupSettingsRequest { tenant, group: String::new() };
-        Ok(crate::calls::call!(self.call_queue_service, list_share_group_settings, request)?.value.settings)
+        Ok(call!(self.call_queue_service, list_share_group_settings, request)?.value.settings)
     }
 
     async fn call_queue_service<T, F>(

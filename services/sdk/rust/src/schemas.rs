@@ -2,13 +2,9 @@
 
 use meridian_wire::v1;
 use meridian_wire::v1::schema_service_client::SchemaServiceClient;
-use tonic::{Response, Status};
 
-use crate::calls::{all_rows, call};
-use crate::client::Channel;
+use crate::calls::{all_rows, call, service};
 use crate::{Admin, SdkError};
-
-type SchemaClient = SchemaServiceClient<Channel>;
 
 /// Maximum size of a response, which can hold a schema with its dependencies, or the schemas of all streams.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
@@ -30,14 +26,7 @@ macro_rules! tenant_calls {
 }
 
 impl Admin {
-    async fn call_schema_service<T, F>(&self, call: impl Fn(SchemaClient) -> F) -> Result<T, SdkError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        let call_on_channel =
-            |channel| call(SchemaServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES));
-        Ok(self.client().call(self.client().options().attempt_timeout, call_on_channel).await?.value)
-    }
+    service!(call_schema_service, SchemaServiceClient, MAX_RESPONSE_BYTES);
 
     async fn tenant_or_own(&self, tenant: String) -> Result<String, SdkError> {
         Ok(if tenant.is_empty() { self.client().tenant().await?.into() } else { tenant })

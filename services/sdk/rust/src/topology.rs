@@ -6,9 +6,24 @@ use meridian_wire::v1::topology_service_client::TopologyServiceClient;
 
 use crate::SdkError;
 use crate::admin::Admin;
+use crate::calls::call;
+use crate::client::Channel;
 
-/// Extra time for calls in which the server waits for nodes that may be down.
+/// Extra time for each attempt, because the server may wait for nodes that may be down.
 const SURVEY_TIME: std::time::Duration = std::time::Duration::from_secs(15);
+
+impl Admin {
+    async fn call_topology<T, F>(
+        &self,
+        call: impl Fn(TopologyServiceClient<Channel>) -> F,
+    ) -> Result<T, SdkError>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let timeout = self.client().options().attempt_timeout + SURVEY_TIME;
+        Ok(self.client().call(timeout, |channel| call(TopologyServiceClient::new(channel))).await?.value)
+    }
+}
 
 /// Adds a region. Admit its founders afterwards with [`Admin::add_node`]. The call is idempotent.
 ///
@@ -19,12 +34,7 @@ pub async fn add_region(
     admin: &Admin,
     request: v1::AddRegionRequest,
 ) -> Result<v1::AddRegionResponse, SdkError> {
-    let client = admin.client();
-    let call = client.call(client.options().attempt_timeout, |channel| {
-        let request = request.clone();
-        async move { TopologyServiceClient::new(channel).add_region(request).await }
-    });
-    Ok(call.await?.value)
+    call!(admin.call_topology, add_region, request)
 }
 
 /// Spreads new streams over `shards` shards in every region. Returns `false` if they already use that many.
@@ -32,11 +42,7 @@ pub async fn add_region(
 /// # Errors
 /// [`SdkError`] if the number would decrease or exceeds the limit, or if the request fails.
 pub async fn set_shard_count(admin: &Admin, shards: u32) -> Result<bool, SdkError> {
-    let client = admin.client();
-    let call = client.call(client.options().attempt_timeout, |channel| async move {
-        TopologyServiceClient::new(channel).set_shard_count(v1::SetShardCountRequest { shards }).await
-    });
-    Ok(call.await?.value.changed)
+    Ok(call!(admin.call_topology, set_shard_count, v1::SetShardCountRequest { shards })?.changed)
 }
 
 /// Starts, cancels or forces the removal of a region. A planned removal continues after the call has returned; follow
@@ -48,12 +54,7 @@ pub async fn remove_region(
     admin: &Admin,
     request: v1::RemoveRegionRequest,
 ) -> Result<v1::RegionRemoval, SdkError> {
-    let client = admin.client();
-    let call = client.call(client.options().attempt_timeout + SURVEY_TIME, |channel| {
-        let request = request.clone();
-        async move { TopologyServiceClient::new(channel).remove_region(request).await }
-    });
-    Ok(call.await?.value)
+    call!(admin.call_topology, remove_region, request)
 }
 
 /// Reports what a region's removal is waiting for or, with `preview_force`, what a forced removal would lose.
@@ -65,12 +66,8 @@ pub async fn region_removal(
     name: &str,
     preview_force: bool,
 ) -> Result<v1::RegionRemoval, SdkError> {
-    let client = admin.client();
-    let call = client.call(client.options().attempt_timeout + SURVEY_TIME, |channel| {
-        let request = v1::GetRegionRemovalRequest { name: name.to_owned(), preview_force };
-        async move { TopologyServiceClient::new(channel).get_region_removal(request).await }
-    });
-    Ok(call.await?.value)
+    let request = v1::GetRegionRemovalRequest { name: name.to_owned(), preview_force };
+    call!(admin.call_topology, get_region_removal, request)
 }
 
 /// Lists all regions, including witnesses and removed regions, with the progress of those that are joining.
@@ -78,9 +75,5 @@ pub async fn region_removal(
 /// # Errors
 /// [`SdkError`] if the request fails.
 pub async fn list_regions(admin: &Admin) -> Result<Vec<v1::RegionStatus>, SdkError> {
-    let client = admin.client();
-    let call = client.call(client.options().attempt_timeout, |channel| async move {
-        TopologyServiceClient::new(channel).list_regions(v1::ListRegionsRequest {}).await
-    });
-    Ok(call.await?.value.regions)
+    Ok(call!(admin.call_topology, list_regions, v1::ListRegionsRequest {})?.regions)
 }

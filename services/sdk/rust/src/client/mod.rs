@@ -560,9 +560,22 @@ impl Client {
     }
 
     /// Like [`Client::call`], but also passes the chosen node to `call`.
-    pub(crate) async fn call_with_node_index<T, F>(
+    pub(crate) fn call_with_node_index<T, F>(
         &self,
         attempt_timeout: Duration,
+        call: impl Fn((NodeIndex, Channel)) -> F,
+    ) -> impl Future<Output = Result<CallOutcome<T>, SdkError>>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        self.call_with_attempt_limits(attempt_timeout, MIN_LAST_ATTEMPT_TIMEOUT, call)
+    }
+
+    /// Like [`Client::call_with_node_index`], but each attempt gets `min_attempt_timeout` even after the call's deadline.
+    pub(crate) async fn call_with_attempt_limits<T, F>(
+        &self,
+        attempt_timeout: Duration,
+        min_attempt_timeout: Duration,
         call: impl Fn((NodeIndex, Channel)) -> F,
     ) -> Result<CallOutcome<T>, SdkError>
     where
@@ -576,10 +589,9 @@ impl Client {
         loop {
             let node = self.current_node();
             let channel = self.shared_channel(node);
-            // Limit the attempt to the call's deadline, but allow at least `MIN_LAST_ATTEMPT_TIMEOUT`, because the last
-            // attempt starts at that deadline.
-            let attempt_deadline = (Instant::now() + attempt_timeout)
-                .min(deadline.max(Instant::now() + MIN_LAST_ATTEMPT_TIMEOUT));
+            // The last attempt starts at the call's deadline, so it must be allowed to exceed it.
+            let attempt_deadline =
+                (Instant::now() + attempt_timeout).min(deadline.max(Instant::now() + min_attempt_timeout));
             let authorization = channel.authorization();
             let mut liveness = LivenessMonitor::new(channel.clone());
             let result = async {

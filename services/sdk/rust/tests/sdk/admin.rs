@@ -57,6 +57,20 @@ async fn does_not_send_regions_to_a_node_that_would_ignore_them() {
 }
 
 #[tokio::test]
+async fn home_calls_to_an_older_node_fail_with_a_remedy() {
+    let server = FakeServer::start(1, 1);
+    let admin = client(&[server.endpoint()]).admin();
+    for error in [
+        admin.create_home_stream("a", Default::default(), settings(1)).await.unwrap_err(),
+        admin.move_home("s", "eu", false).await.unwrap_err(),
+        admin.fail_over_region(Default::default()).await.unwrap_err(),
+    ] {
+        assert!(error.to_string().contains("older than 0.3.0; upgrade all nodes"), "{error}");
+    }
+    assert_eq!(admin.list_streams().await.unwrap().len(), 1, "no stream without a home is left behind");
+}
+
+#[tokio::test]
 async fn sends_replication_and_restore_requests() {
     let server = FakeServer::start(6, 1);
     client(std::slice::from_ref(&server.endpoint())).admin().set_replication(5).await.unwrap();

@@ -171,3 +171,18 @@ async fn member_event_stream_ends_on_stop() {
     stopper.stop();
     assert_eq!(events.next().await, None);
 }
+
+#[tokio::test]
+async fn updates_keep_the_home() {
+    let admin = FakeBus::new().with_stream("clicks", 1).client().admin();
+    let home = v1::HomeSettings { region: "us".to_owned(), automatic_failover: false };
+    let settings = |partitions| v1::StreamSettings { partitions, ..Default::default() };
+    let (created, _) = admin.create_home_stream("orders", home, settings(1)).await.unwrap();
+    let modified = v1::StreamSettings { partitions: 2, ..created.settings.unwrap() };
+    admin.update_stream("orders", modified, 1).await.unwrap();
+    admin.update_stream("orders", settings(3), 2).await.unwrap();
+    // An update that is repeated after a lost response succeeds, although the stream reports its home.
+    admin.update_stream("orders", settings(3), 2).await.unwrap();
+    assert_eq!(admin.home_region("orders").await.unwrap().as_deref(), Some("us"));
+    assert_eq!(admin.home_region("clicks").await.unwrap(), None);
+}

@@ -1,0 +1,146 @@
+//! Admin calls for home streams. One region, the home, writes such a stream, so that it has the same order in every
+//! region.
+
+use std::time::Duration;
+
+use meridian_wire::v1::topology_service_client::TopologyServiceClient;
+use meridian_wire::{ApiError, Reason, v1};
+use tonic::{Response, Status};
+
+use crate::client::Channel;
+use crate::{Admin, SdkError};
+
+/// Timeout of a move. The server cancels a move well before that, and reports why.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout of a failover, which may move thousands of homes.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+
+impl Admin {
+    /// Like [`Admin::create_stream`], but creates a home stream. An empty `home.region` selects this client's region.
+    /// An existing home stream keeps its home settings.
+    ///
+    /// # Errors
+    /// [`SdkError`], with [`Reason::VersionUnsupported`] if a node runs a release before 0.3.0.
+    pub async fn create_home_stream(
+        &self,
+        stream: &str,
+        home: v1::HomeSettings,
+        settings: v1::StreamSettings,
+    ) -> Result<(v1::Stream, bool), SdkError> {
+        self.create_stream(stream, v1::StreamSettings { home: Some(home), ..settings }).await
+    }
+
+    /// Returns the name of a stream's current home, or `None` if it is not a home stream. [`Admin::get_stream`] also
+    /// reports the term and any pending move.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails.
+    pub async fn home_region(&self, stream: &str) -> Result<Option<String>, SdkError> {
+        Ok(self.get_stream(stream).await?.settings.and_then(|settings| settings.home).map(|home| home.region))
+    }
+
+    /// Moves a stream's home to `region`, and waits until the move has finished. The call is idempotent.
+    ///
+    /// With `force`, the move does not wait for the current home. Events that `region` does not have yet are appended
+    /// when they arrive, with the header `meridian-late`.
+    ///
+    /// # Errors
+    /// [`SdkError`], with [`Reason::CatalogRefused`] if the move is not possible, or [`Reason::DeadlineExceeded`] if it
+    /// did not finish.
+    pub async fn move_home(
+        &self,
+        stream: &str,
+        region: &str,
+        force: bool,
+    ) -> Result<v1::MoveHomeResponse, SdkError> {
+        self.change_home(stream, v1::MoveHomeRequest { region: region.into(), force, ..Default::default() })
+            .await
+    }
+
+    /// Switches the automatic failover of a home stream on or off.
+    ///
+    /// # Errors
+    /// [`SdkError`], with [`Reason::CatalogRefused`] if the cluster has fewer than three regions and witnesses.
+    pub async fn set_automatic_failover(
+        &self,
+        stream: &str,
+        enabled: bool,
+    ) -> Result<v1::MoveHomeResponse, SdkError> {
+        let request = v1::MoveHomeRequest { automatic_failover: Some(enabled), ..Default::default() };
+        self.change_home(stream, request).await
+    }
+
+    async fn change_home(
+        &self,
+        stream: &str,
+        request: v1::MoveHomeRequest,
+    ) -> Result<v1::MoveHomeResponse, SdkError> {
+        let request =
+            v1::MoveHomeRequest { stream: Some(self.client().stream_ref(stream).await?), ..request };
+        self.call_with_moves(MOVE_TIMEOUT, |mut service| {
+            let request = request.clone();
+            async move { service.move_home(request).await }
+        })
+        .await
+    }
+
+    /// Moves the homes of all streams, in all tenants, from one region to another. The moves are forced if the region
+    /// is unreachable. The call is idempotent, and can take minutes.
+    ///
+    /// # Errors
+    /// [`SdkError`] if the request fails. A stream that cannot be moved is not an error: check `failed_count`.
+    pub async fn fail_over_region(
+        &self,
+        request: v1::FailOverRegionRequest,
+    ) -> Result<v1::FailOverRegionResponse, SdkError> {
+        self.call_with_moves(FAILOVER_TIMEOUT, |mut service| {
+            let request = request.clone();
+            async move { service.fail_over_region(request).await }
+        })
+        .await
+    }
+
+    /// Makes a call that waits for moves. An attempt may take `timeout`, even if that exceeds the client's `retry_for`.
+    async fn call_with_moves<T, F>(
+        &self,
+        timeout: Duration,
+        call: impl Fn(TopologyServiceClient<Channel>) -> F,
+    ) -> Result<T, SdkError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let attempt = |(_, channel)| {
+            let response = call(TopologyServiceClient::new(channel));
+            async move {
+                match response.await {
+                    Ok(response) => Ok(response.map(Ok)),
+                    // Do not retry a move that timed out, because each attempt pauses the stream's publishers.
+                    Err(status) => match ApiError::from_status(&status) {
+                        Some(error) if error.reason == Reason::DeadlineExceeded => {
+                            Ok(Response::new(Err(error)))
+                        }
+                        _ => Err(status),
+                    },
+                }
+            }
+        };
+        match self.client().call_with_attempt_limits(timeout, timeout, attempt).await {
+            Ok(outcome) => outcome.value.map_err(SdkError::Refused),
+            Err(error) => Err(explain_unimplemented(error, "move a home")),
+        }
+    }
+}
+
+/// Builds the error for an `action` that a node's release does not support.
+pub(crate) fn old_release_error(action: &str) -> SdkError {
+    let message = format!("cannot {action}: a node runs a release older than 0.3.0; upgrade all nodes");
+    ApiError::new(Reason::VersionUnsupported, message).into()
+}
+
+/// Replaces the error for an unimplemented call with [`old_release_error`].
+pub(crate) fn explain_unimplemented(error: SdkError, action: &str) -> SdkError {
+    match error {
+        SdkError::Foreign { code, .. } if code == "Unimplemented" => old_release_error(action),
+        error => error,
+    }
+}

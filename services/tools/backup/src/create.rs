@@ -12,14 +12,14 @@ use meridian_types::{Clock as _, RegionId, StreamId, SystemClock, TenantName};
 use crate::archive::Archive;
 use crate::billing::Terms;
 use crate::extents::LaneRanges;
-use crate::manifest::{AccessControl, GrantEntry, Manifest, StreamEntry, USAGE_STREAM};
+use crate::manifest::{AccessControl, Encoded, GrantEntry, Manifest, StreamEntry, USAGE_STREAM};
 use crate::other_regions::{OtherRegion, TrimmedStream};
 use crate::pack::LaneGap;
 use crate::previous::PreviousBackup;
 use crate::stream_copier::StreamCopier;
 use crate::{
     BackupError, BackupLocation, BackupProgress, ProgressCallback, StreamEventCount, filled_gaps, groups,
-    join_task, schemas,
+    homes, join_task, schemas,
 };
 
 /// The number of streams that are queried concurrently.
@@ -106,7 +106,9 @@ pub async fn create(
     .await?;
     let (mut tenants, mut tenant_regions) =
         (BTreeSet::new(), std::mem::take(&mut previous_backup.tenant_regions));
+    let mut kafka_defaults = std::mem::take(&mut previous_backup.kafka_defaults);
     for tenant in list_user_tenants(client).await? {
+        kafka_defaults.insert(tenant.name.clone(), Encoded(tenant.kafka_defaults.unwrap_or_default()));
         tenant_regions.insert(tenant.name.clone(), active_regions(&tenant.regions));
         tenants.insert(tenant.name);
     }
@@ -169,6 +171,7 @@ pub async fn create(
     }
 
     share_groups.retain(|tenant, groups| tenants.contains(tenant) && !groups.is_empty());
+    kafka_defaults.retain(|tenant, defaults| tenants.contains(tenant) && *defaults != Encoded::default());
     tenant_regions.retain(|tenant, regions| tenants.contains(tenant) && !regions.is_empty());
 
     let mut summary = BackupSummary {
@@ -260,6 +263,7 @@ pub async fn create(
         let mut copied_entry = copier.finish(&tenant, &name, &settings).await?;
         copied_entry.groups =
             previous_entry.as_ref().map(|previous_entry| previous_entry.groups.clone()).unwrap_or_default();
+        copied_entry.may_have_late_events = row.home.as_ref().is_some_and(homes::may_have_late_events);
         omission_messages.extend(copied_entry.omissions(reported_gap_count, &regions));
         omission_messages
             .extend(unfilled_gap_reason.map(|reason| format!("{}: {reason}", copied_entry.qualified_name())));
@@ -328,6 +332,7 @@ pub async fn create(
         access_as_of,
         terms: billing_terms,
         share_groups,
+        kafka_defaults,
         schemas,
         streams,
     };

@@ -64,6 +64,7 @@ fn test_manifest(number: u64, begun_at_ms: u64, streams: &[&StreamEntry]) -> Man
         tenant_regions: BTreeMap::new(),
         terms: None,
         share_groups: BTreeMap::new(),
+        kafka_defaults: BTreeMap::new(),
         schemas: BTreeMap::new(),
         streams: streams.iter().map(|entry| (*entry).clone()).collect(),
     }
@@ -83,6 +84,28 @@ async fn read_offsets(archive: &Archive, entry: &StreamEntry) -> Result<BTreeMap
         }
     }
     Ok(offsets)
+}
+
+#[tokio::test]
+async fn home_stream_is_restored_in_the_order_that_was_read() {
+    let dir = TempDir::new().unwrap();
+    let archive = open_archive(&dir).await;
+    let home_batch = |region, base, hlc| {
+        let mut batch = batch(0, base, 1);
+        (batch.lane.origin.region, batch.hlc) = (RegionId(region), meridian_types::Hlc(hlc));
+        batch
+    };
+    // The second home's clock is behind, and the last event is late.
+    let mut copier = new_copier(&archive, STREAM, 1, None).await;
+    copier.store_pack(&[home_batch(1, 0, 50), home_batch(2, 0, 40)]).await;
+    copier.store_pack(&[home_batch(2, 1, 90), home_batch(1, 1, 51)]).await;
+    let settings = v1::StreamSettings { home: Some(v1::HomeSettings::default()), ..Default::default() };
+    let entry = copier.finish("default", "orders", &settings).await.unwrap();
+    let (mut batches, mut order) = (crate::merge::MergedBatches::new(&archive, &entry), Vec::new());
+    while let Some(batch) = batches.next().await.unwrap() {
+        order.push(batch.hlc.0);
+    }
+    assert_eq!(order, [50, 40, 90, 51]);
 }
 
 #[tokio::test]

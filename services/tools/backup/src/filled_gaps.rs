@@ -12,6 +12,7 @@ use meridian_sdk::{Client, ConsumeError, ConsumerOptions, Gap, StartFrom, Stored
 use meridian_types::{Cursor, Offset};
 use tokio::time::timeout;
 
+use crate::homes::ordered_cursor;
 use crate::manifest::StreamEntry;
 use crate::pack::{LaneGap, LaneKey};
 
@@ -65,10 +66,19 @@ async fn find_unreadable_range_end(
 ) -> Result<Option<Offset>, ConsumeError> {
     let (lane, mut from) = (gap.lane.to_lane(end_cursor.stream), end_cursor.clone());
     from.set(lane.origin, lane.partition, gap.first);
-    let options = ConsumerOptions { from: StartFrom::Cursor(from), ..ConsumerOptions::default() };
-    let mut consumer = client.consumer(stream, options)?;
+    let open = |from| {
+        client
+            .consumer(stream, ConsumerOptions { from: StartFrom::Cursor(from), ..ConsumerOptions::default() })
+    };
+    let mut consumer = open(from)?;
     loop {
-        let reached_offset = match consumer.next_batch().await? {
+        let item = consumer.next_batch().await;
+        // In a home stream, the lanes of later homes must move back too.
+        if let Some(cursor) = item.as_ref().err().and_then(ordered_cursor) {
+            consumer = open(cursor)?;
+            continue;
+        }
+        let reached_offset = match item? {
             StoredItem::Batch(batch) if batch.lane == lane && batch.base < gap.next => return Ok(None),
             StoredItem::Batch(batch) if batch.lane == lane => batch.base,
             StoredItem::Gap(reported_gap) if reported_gap.lane == lane => reported_gap.next,

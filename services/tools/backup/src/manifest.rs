@@ -19,8 +19,8 @@ use crate::share_groups::ShareGroups;
 
 /// The format version of all written files, except the manifests that need [`RESTRICTED_FORMAT_VERSION`].
 pub(crate) const FORMAT_VERSION: u32 = 1;
-/// The format version of a manifest with a restricted stream or tenant. Releases before 0.3.0 must reject it, because
-/// they would restore the data to all regions. Newer versions are rejected.
+/// The format version of a manifest with a restricted stream or tenant, or with a home stream. Releases before 0.3.0
+/// must reject it, because they would restore the data to all regions, or in another order. Newer versions are rejected.
 const RESTRICTED_FORMAT_VERSION: u32 = 2;
 /// The stream of tenant `system` that holds usage and invoices.
 pub(crate) const USAGE_STREAM: &str = "usage";
@@ -56,6 +56,9 @@ pub(crate) struct Manifest {
     /// The Kafka share group settings of each tenant that has any.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub share_groups: BTreeMap<String, ShareGroups>,
+    /// The defaults for Kafka clients of each tenant that has any.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub kafka_defaults: BTreeMap<String, Encoded<v1::KafkaDefaults>>,
     /// The schema registry of each tenant that uses it.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub schemas: BTreeMap<String, SchemaRegistry>,
@@ -163,7 +166,7 @@ pub(crate) struct StreamEntry {
     pub packs: Vec<PackEntry>,
     /// The gaps recorded in the packs, in pack order.
     pub lacking: Vec<LaneGap>,
-    /// The lane ranges that were not read because an open transaction blocked them. The next backup reads them.
+    /// The lane ranges that were not read because of an open transaction or a forced cut. The next backup tries again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub deferred: Vec<LaneGap>,
     /// Set if this backup's credentials could not see the stream: the number of the last backup that did read the
@@ -175,6 +178,9 @@ pub(crate) struct StreamEntry {
     pub groups: Vec<GroupEntry>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub contract: Option<Encoded<v1::StreamContract>>,
+    /// Set for a home stream whose packs may contain late events.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_have_late_events: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -232,6 +238,10 @@ impl StreamEntry {
 
     pub fn is_usage_stream(&self) -> bool {
         self.tenant == TenantName::system().as_str() && self.name == USAGE_STREAM
+    }
+
+    pub fn is_home_stream(&self) -> bool {
+        self.settings().is_ok_and(|settings| settings.home.is_some())
     }
 
     pub fn event_count(&self) -> StreamEventCount {
@@ -339,7 +349,8 @@ impl Manifest {
                 .is_ok_and(|settings| settings.regions.is_some_and(|regions| !regions.names.is_empty()))
         };
         let has_restriction = !self.tenant_regions.is_empty() || self.streams.iter().any(is_restricted);
-        let format = if has_restriction { RESTRICTED_FORMAT_VERSION } else { FORMAT_VERSION };
+        let has_home = self.streams.iter().any(StreamEntry::is_home_stream);
+        let format = if has_restriction || has_home { RESTRICTED_FORMAT_VERSION } else { FORMAT_VERSION };
         let file = ManifestFile { format, blake3, backup: &backup };
         serde_json::to_vec(&file).expect("a manifest serialises to JSON").into()
     }
@@ -399,6 +410,7 @@ mod tests {
             as_of: None,
             groups: Vec::new(),
             contract: None,
+            may_have_late_events: false,
         };
         assert_eq!(stream.settings().unwrap(), settings);
         Manifest {
@@ -415,6 +427,7 @@ mod tests {
             tenant_regions: BTreeMap::new(),
             terms: None,
             share_groups: BTreeMap::new(),
+            kafka_defaults: BTreeMap::new(),
             schemas: BTreeMap::new(),
             streams: vec![stream],
         }
@@ -471,6 +484,26 @@ mod tests {
             assert!(restricted.to_bytes().starts_with(br#"{"format":2,"#));
             assert_eq!(Manifest::from_bytes(&restricted.to_bytes()), Ok(restricted));
         }
+    }
+
+    #[test]
+    fn home_stream_keeps_its_order_unless_it_is_compacted_and_has_late_events() {
+        use meridian_types::settings::{CleanupPolicy, Setting as _};
+
+        let is_in_pack_order = |policy: &str, may_have_late_events| {
+            let mut manifest = manifest();
+            let labels = [(CleanupPolicy::LABEL.to_owned(), policy.to_owned())].into();
+            let home = Some(v1::HomeSettings::default());
+            manifest.streams[0].settings =
+                encode_settings(&v1::StreamSettings { labels, home, ..Default::default() });
+            manifest.streams[0].may_have_late_events = may_have_late_events;
+            let bytes = manifest.to_bytes();
+            assert!(bytes.starts_with(br#"{"format":2,"#));
+            crate::homes::is_restored_in_pack_order(&Manifest::from_bytes(&bytes).unwrap().streams[0])
+        };
+        assert!(is_in_pack_order("delete", true) && is_in_pack_order("compact", false));
+        assert!(!is_in_pack_order("compact", true));
+        assert!(!crate::homes::is_restored_in_pack_order(&manifest().streams[0]));
     }
 
     /// `meridian backup create` wrote the golden file. Never regenerate it: existing backups must stay readable.

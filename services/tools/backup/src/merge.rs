@@ -2,7 +2,7 @@
 //!
 //! A backup's packs hold batches in the order in which they were read, so one lane can be far ahead of another. A
 //! restore gives every event a new HLC timestamp, so it must publish the events in the order that latest-by-key uses:
-//! by original HLC, then origin, then partition.
+//! by original HLC, then origin, then partition. The packs of a [home stream](crate::homes) are already in order.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fs::File;
@@ -16,6 +16,7 @@ use meridian_types::{Hlc, Origin, Partition};
 
 use crate::BackupError;
 use crate::archive::Archive;
+use crate::homes::is_restored_in_pack_order;
 use crate::manifest::StreamEntry;
 use crate::pack::{LaneKey, Pack, PackedBatch};
 
@@ -26,12 +27,28 @@ const MAX_QUEUED_BYTES: usize = 256 << 20;
 pub(crate) struct MergedBatches<'a> {
     packs: BoxStream<'a, Result<Result<Pack, String>, BackupError>>,
     lanes: LaneQueues,
+    /// Set if the packs' order is kept.
+    pack_order: Option<PackOrder>,
+}
+
+/// The state of reading a stream in the order of its packs.
+struct PackOrder {
+    /// The rest of the current pack.
+    batches: VecDeque<PackedBatch>,
+    /// The number of events that have not been read from the packs yet.
+    unread_event_count: u64,
 }
 
 impl<'a> MergedBatches<'a> {
     pub fn new(archive: &'a Archive, entry: &'a StreamEntry) -> Self {
         let events = entry.lanes.iter().map(|lane| (lane.lane, lane.reached.events));
-        Self { packs: archive.read_packs(entry).boxed(), lanes: LaneQueues::new(events, MAX_QUEUED_BYTES) }
+        let pack_order = is_restored_in_pack_order(entry)
+            .then(|| PackOrder { batches: VecDeque::new(), unread_event_count: entry.events() });
+        Self {
+            packs: archive.read_packs(entry).boxed(),
+            lanes: LaneQueues::new(events, MAX_QUEUED_BYTES),
+            pack_order,
+        }
     }
 
     /// Returns the next batch, or `None` at the end.
@@ -39,7 +56,7 @@ impl<'a> MergedBatches<'a> {
     /// # Errors
     /// [`BackupError::Damaged`] at the first damaged pack. The batches returned until then are a prefix of the whole order.
     pub async fn next(&mut self) -> Result<Option<PackedBatch>, BackupError> {
-        while self.lanes.needs_input() {
+        while self.needs_input() {
             let Some(pack) = self.packs.next().await else {
                 return Err(BackupError::Damaged(
                     "the backup is damaged: the stream's backup files contain fewer events than expected"
@@ -47,10 +64,27 @@ impl<'a> MergedBatches<'a> {
                 ));
             };
             for batch in pack?.map_err(BackupError::Damaged)?.batches() {
-                self.lanes.push(batch.map_err(BackupError::Damaged)?).map_err(spill_error)?;
+                let batch = batch.map_err(BackupError::Damaged)?;
+                match &mut self.pack_order {
+                    Some(PackOrder { batches, unread_event_count }) => {
+                        *unread_event_count = unread_event_count.saturating_sub(batch.event_count.into());
+                        batches.push_back(batch);
+                    }
+                    None => self.lanes.push(batch).map_err(spill_error)?,
+                }
             }
         }
-        self.lanes.pop().map_err(spill_error)
+        match &mut self.pack_order {
+            Some(order) => Ok(order.batches.pop_front()),
+            None => self.lanes.pop().map_err(spill_error),
+        }
+    }
+
+    fn needs_input(&self) -> bool {
+        match &self.pack_order {
+            Some(order) => order.batches.is_empty() && order.unread_event_count > 0,
+            None => self.lanes.needs_input(),
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use meridian_types::StreamId;
 
 use crate::BackupError;
 use crate::billing::Terms;
-use crate::manifest::{AccessControl, Manifest, SchemaRegistry, StreamEntry, TenantRegions};
+use crate::manifest::{AccessControl, Encoded, Manifest, SchemaRegistry, StreamEntry, TenantRegions};
 use crate::share_groups::ShareGroups;
 
 /// The parts of the latest manifest that the next backup needs.
@@ -28,6 +28,7 @@ pub(crate) struct PreviousBackup {
     pub billing_config: Option<Terms>,
     /// The Kafka share group settings, by tenant.
     pub share_groups: BTreeMap<String, ShareGroups>,
+    pub kafka_defaults: BTreeMap<String, Encoded<v1::KafkaDefaults>>,
     pub schemas: BTreeMap<String, SchemaRegistry>,
     pub streams: BTreeMap<StreamId, StreamEntry>,
 }
@@ -45,6 +46,7 @@ impl PreviousBackup {
             access_and_backup_number: latest_manifest.access.map(|access| (access, access_backup_number)),
             billing_config: latest_manifest.terms,
             share_groups: latest_manifest.share_groups,
+            kafka_defaults: latest_manifest.kafka_defaults,
             schemas: latest_manifest.schemas,
             streams: latest_manifest.streams.into_iter().map(|entry| (entry.id, entry)).collect(),
         }

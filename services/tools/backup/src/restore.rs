@@ -26,7 +26,7 @@ use crate::residency::RestoreRegions;
 use crate::schema_restore::{SchemaPlan, restore_contract};
 use crate::size_limit::SizeLimitOverride;
 use crate::usage::{InvoiceHistory, InvoiceNumbers, LastInvoicedMonth};
-use crate::{BackupError, BackupLocation, BackupProgress, Finding, ProgressCallback};
+use crate::{BackupError, BackupLocation, BackupProgress, Finding, ProgressCallback, homes, kafka_defaults};
 
 /// Selects what to restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -282,11 +282,9 @@ pub async fn plan_restore(
             }
         }
         if matches!(state, StreamState::New | StreamState::Empty | StreamState::Partial(_))
-            && let Err(reason) = regions.place_stream(
-                &tenant,
-                &mut settings,
-                existing_settings.as_ref().or(source_settings.as_ref()),
-            )
+            && let Err(reason) = regions
+                .place_stream(&tenant, &mut settings, existing_settings.as_ref().or(source_settings.as_ref()))
+                .and_then(|()| homes::place_home(&topology.region, &mut settings, existing_settings.as_ref()))
         {
             state = StreamState::Conflict(reason);
         }
@@ -378,6 +376,7 @@ fn filter_manifest(
     manifest.tenants.retain(|tenant| matches_tenant(tenant));
     manifest.tenant_regions.retain(|tenant, _| matches_tenant(tenant));
     manifest.share_groups.retain(|tenant, _| matches_tenant(tenant));
+    manifest.kafka_defaults.retain(|tenant, _| matches_tenant(tenant));
     manifest.schemas.retain(|tenant, _| matches_tenant(tenant) && !options.skips_schemas);
     if options.skips_schemas {
         manifest.streams.iter_mut().for_each(|entry| entry.contract = None);
@@ -409,6 +408,7 @@ fn filter_manifest(
         manifest.access = None;
         manifest.terms = None;
         manifest.share_groups.clear();
+        manifest.kafka_defaults.clear();
     }
     if let Some(tenant) = &options.tenant {
         manifest.terms = manifest.terms.take().map(|terms| terms.of_tenant(tenant));
@@ -503,6 +503,7 @@ pub async fn restore(
         let is_tenant_needed = plan.manifest.access.is_some()
             || billing_tenants.contains(tenant)
             || plan.manifest.share_groups.contains_key(tenant)
+            || plan.manifest.kafka_defaults.contains_key(tenant)
             || plan.schemas.changes_tenant(tenant)
             || plan.streams.iter().any(|stream| stream.tenant == *tenant);
         if let Some(regions) = plan.tenants_to_restrict.get(tenant).filter(|_| is_tenant_needed) {
@@ -534,7 +535,8 @@ pub async fn restore(
             admin.create_grant(v1::Grant { principal, role, resource }).await?;
         }
     }
-    let rejection_messages = Box::pin(plan.schemas.run(client, idle_timeout)).await?;
+    let mut rejection_messages = Box::pin(plan.schemas.run(client, idle_timeout)).await?;
+    rejection_messages.extend(Box::pin(kafka_defaults::restore(&admin, &plan.manifest)).await?);
     let mut summary = RestoreSummary { rejection_messages, ..RestoreSummary::default() };
     let mut streams_with_groups = Vec::new();
     for (stream, stream_entry) in plan.streams.iter().zip(&plan.manifest.streams) {
@@ -577,6 +579,7 @@ pub async fn restore(
                     &target,
                     stream,
                     &mut size_limit_override,
+                    &mut summary.rejection_messages,
                     &mut progress,
                     on_progress,
                 ))
@@ -672,6 +675,7 @@ async fn publish_missing_events(
     target: &RestoreTarget<'_>,
     stream: &StreamPlan,
     size_limit: &mut SizeLimitOverride<'_>,
+    rejection_messages: &mut Vec<String>,
     progress: &mut BackupProgress,
     on_progress: ProgressCallback<'_>,
 ) -> Result<Option<StreamFailure>, BackupError> {
@@ -684,6 +688,7 @@ async fn publish_missing_events(
             "{reason}; none of the stream's events were restored"
         ))));
     }
+    let (admin, name) = (client.admin(), (stream.tenant.as_str(), stream.name.as_str()));
     if stream.state == StreamState::New {
         let source = &stream.settings.dead_letters_of;
         if !source.is_empty() && Box::pin(find_settings(client, source)).await?.is_none() {
@@ -700,8 +705,10 @@ async fn publish_missing_events(
             region_retention: BTreeMap::new(),
             ..stream.settings.clone()
         };
-        client.admin().create_stream(&stream.name, settings).await?;
+        rejection_messages.extend(Box::pin(homes::create_stream(&admin, name, settings)).await?);
     }
+    let home = stream.existing_settings.as_ref().unwrap_or(&stream.settings).home.as_ref();
+    let term = Box::pin(homes::check_home(&admin, name, home, None)).await?;
     let options = PublisherOptions { progress_timeout: idle_timeout, ..PublisherOptions::default() };
     let publisher = client.publisher(&stream.name, options).await?;
     let mut events_to_skip = stream.existing_events.counts_by_partition.clone();
@@ -757,6 +764,7 @@ async fn publish_missing_events(
     if let Some(reason) = damage_reason {
         return Ok(Some(StreamFailure::Damaged(format_partial_restore(&reason, restored_count))));
     }
+    Box::pin(homes::check_home(&admin, name, home, term)).await?;
     let end_cursor = client.latest(&stream.name).await?.cursor;
     let stored_events = end_cursor
         .lanes()

@@ -12,7 +12,7 @@ use crate::archive::{Archive, PacksByStream};
 use crate::extents::LaneStarts;
 use crate::manifest::{LaneEntry, PackEntry, StreamEntry, encode_settings};
 use crate::pack::{LaneGap, LaneKey, LanePosition, LanePositions, PackBuilder, PackIndex, SealedPack};
-use crate::{BackupError, filled_gaps, join_task};
+use crate::{BackupError, filled_gaps, homes, join_task};
 
 /// The advice given when there is no intact backup to build on.
 const FULL_BACKUP_HINT: &str = "Run `meridian backup create --full` to create a full backup";
@@ -229,6 +229,10 @@ impl<'a> StreamCopier<'a> {
                     false => Err(stalled_error(name, &pending_lane_ends, regions, idle_timeout)),
                 };
             };
+            if item.as_ref().err().and_then(homes::ordered_cursor).is_some() {
+                self.defer_all(&mut pending_lane_ends, homes::PAST_CUT_REASON);
+                break;
+            }
             let item = item?;
             let is_batch = matches!(item, StoredItem::Batch(_));
             if let StoredItem::Mark(mark) = &item {
@@ -295,15 +299,19 @@ impl<'a> StreamCopier<'a> {
             .iter()
             .any(|(lane, first)| pending_lane_ends.get(lane).is_some_and(|end| first < end));
         if waits_for_open_transaction {
-            let to_deferred_range = |(lane, next): (Lane, Offset)| LaneGap {
-                lane: lane.into(),
-                first: Offset::ZERO,
-                next,
-                reason: OPEN_TRANSACTION_REASON.to_owned(),
-            };
-            self.deferred_ranges.extend(pending_lane_ends.drain().map(to_deferred_range));
+            self.defer_all(pending_lane_ends, OPEN_TRANSACTION_REASON);
         }
         waits_for_open_transaction
+    }
+
+    fn defer_all(&mut self, pending_lane_ends: &mut HashMap<Lane, Offset>, reason: &str) {
+        let to_deferred_range = |(lane, next): (Lane, Offset)| LaneGap {
+            lane: lane.into(),
+            first: Offset::ZERO,
+            next,
+            reason: reason.to_owned(),
+        };
+        self.deferred_ranges.extend(pending_lane_ends.drain().map(to_deferred_range));
     }
 
     /// Adds a consumed batch, gap or cursor update to the pack. Returns whether the copy made progress, which is false
@@ -401,6 +409,7 @@ impl<'a> StreamCopier<'a> {
             as_of: None,
             groups: Vec::new(),
             contract: None,
+            may_have_late_events: false,
         })
     }
 }

@@ -9,6 +9,7 @@ use meridian_types::{Lane, Offset, RegionId, StreamId};
 
 use crate::archive::Archive;
 use crate::create::tenant_client;
+use crate::homes::is_late;
 use crate::manifest::{Manifest, StreamEntry};
 use crate::pack::{LaneKey, LanePositions, PackedBatch};
 use crate::{BackupError, BackupLocation, BackupProgress, ProgressCallback};
@@ -180,6 +181,7 @@ impl LiveCluster {
             lane_extents.into_iter().map(|extent| (extent.lane.into(), (extent.start, extent.end)));
         Ok(RangeHasher {
             stored_ranges: stored_ranges.collect(),
+            is_home_stream: entry.is_home_stream(),
             hashed_ranges: Vec::new(),
             last_range_index: HashMap::new(),
         })
@@ -252,6 +254,7 @@ impl LiveCluster {
 struct RangeHasher {
     /// The offset range that the region stores of each lane.
     stored_ranges: HashMap<LaneKey, (Offset, Offset)>,
+    is_home_stream: bool,
     hashed_ranges: Vec<HashedRange>,
     /// The index in `hashed_ranges` of each lane's last range.
     last_range_index: HashMap<LaneKey, usize>,
@@ -268,7 +271,9 @@ struct HashedRange {
 impl RangeHasher {
     fn add(&mut self, batch: &PackedBatch) {
         let (lane, base) = (batch.lane, batch.base_offset);
-        if !self.stored_ranges.get(&lane).is_some_and(|(start, end)| (*start..*end).contains(&base)) {
+        if !self.stored_ranges.get(&lane).is_some_and(|(start, end)| (*start..*end).contains(&base))
+            || (self.is_home_stream && is_late(batch))
+        {
             return;
         }
         let adjacent_range_index = self

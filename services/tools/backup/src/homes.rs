@@ -1,0 +1,169 @@
+//! The rules that apply only to home streams.
+//!
+//! A backup receives a home stream's batches in the stream's order, so its packs record that order. A restore publishes
+//! them in the home region, because it computes group positions from the lanes of the region that it is connected to.
+
+use meridian_sdk::{Admin, ConsumeError, Reason, SdkError, v1};
+use meridian_types::Cursor;
+use meridian_types::home::LATE_HEADER;
+use meridian_types::settings::{CleanupPolicy, Setting as _};
+
+use crate::BackupError;
+use crate::manifest::StreamEntry;
+use crate::merge::decode_records;
+use crate::pack::PackedBatch;
+
+/// The reason reported for the events that a backup cannot add after it has read past a forced cut.
+pub(crate) const PAST_CUT_REASON: &str = "the backup has events that a forced move of the stream's home has put later in the order, so it cannot \
+ be continued. Run `meridian backup create --full`. Keep the earlier backups, because they may have the only copy \
+ of those events";
+
+/// If a read failed because its cursor is ahead of a home stream's order, returns the nearest earlier cursor that is
+/// valid.
+pub(crate) fn ordered_cursor(error: &ConsumeError) -> Option<Cursor> {
+    match error {
+        ConsumeError::Client(SdkError::Refused(error)) if error.reason == Reason::BadCursor => {
+            error.metadata.get("cursor")?.parse().ok()
+        }
+        _ => None,
+    }
+}
+
+/// Returns whether a stream has late events, or has moved too often for its status to show it.
+pub(crate) fn may_have_late_events(status: &v1::HomeStatus) -> bool {
+    // Each earlier term ended with one segment that is not late.
+    status.segments.iter().any(|segment| segment.kind() == v1::home_segment::Kind::Late)
+        || status.segments.len() + 1 < status.term as usize
+}
+
+/// Returns whether a batch has the late header, which is added on delivery and is not stored in the cluster.
+pub(crate) fn is_late(batch: &PackedBatch) -> bool {
+    let first_record = decode_records(batch.clone()).ok().and_then(|mut records| records.next());
+    first_record.is_some_and(|record| record.event.headers.last().is_some_and(|last| last.key == LATE_HEADER))
+}
+
+/// Returns whether a stream is restored in the order of its packs instead of by HLC.
+///
+/// A compacted topic with late events is restored by HLC. Its Kafka consumers have never received those events, which
+/// would otherwise replace newer values.
+pub(crate) fn is_restored_in_pack_order(entry: &StreamEntry) -> bool {
+    entry.settings().is_ok_and(|settings| {
+        let is_compacted = CleanupPolicy::from_list(settings.labels.get(CleanupPolicy::LABEL)).compact;
+        settings.home.is_some() && !(is_compacted && entry.may_have_late_events)
+    })
+}
+
+/// Makes `local_region` the home in the backed-up `settings`. `existing` is the settings of the stream in the cluster,
+/// if it exists. The error is the reason why the stream cannot be restored here.
+pub(crate) fn place_home(
+    local_region: &str,
+    settings: &mut v1::StreamSettings,
+    existing: Option<&v1::StreamSettings>,
+) -> Result<(), String> {
+    match (&mut settings.home, existing.map(|existing| &existing.home)) {
+        (_, Some(Some(v1::HomeSettings { region, .. }))) if region != local_region => Err(format!(
+            "the stream's home is region {region}; restore it with --region {region}, or first move its home with \
+             `meridian stream move STREAM --to {local_region}`"
+        )),
+        (Some(_), Some(None)) => Err(
+            "the stream is a home stream in the backup, but not in the cluster; delete it, so that the restore creates it"
+                .to_owned(),
+        ),
+        (Some(home), _) => {
+            local_region.clone_into(&mut home.region);
+            Ok(())
+        }
+        (None, _) => Ok(()),
+    }
+}
+
+/// Creates a stream. If the cluster rejects automatic failover, creates the stream without it and returns a message.
+pub(crate) async fn create_stream(
+    admin: &Admin,
+    (tenant, name): (&str, &str),
+    mut settings: v1::StreamSettings,
+) -> Result<Option<String>, SdkError> {
+    match (admin.create_stream(name, settings.clone()).await, &mut settings.home) {
+        (Err(SdkError::Refused(error)), Some(home))
+            if home.automatic_failover && error.reason == Reason::CatalogRefused =>
+        {
+            home.automatic_failover = false;
+            admin.create_stream(name, settings).await?;
+            Ok(Some(format!(
+                "{tenant}/{name} was restored without automatic failover: {error}. Then run `meridian stream update \
+                 {name} --automatic-failover --tenant {tenant}`"
+            )))
+        }
+        (result, _) => result.map(|_| None),
+    }
+}
+
+/// Checks that a stream has its `planned` home, if any, and the same `term` if one is given. Returns the term.
+pub(crate) async fn check_home(
+    admin: &Admin,
+    (tenant, name): (&str, &str),
+    planned: Option<&v1::HomeSettings>,
+    term: Option<u32>,
+) -> Result<Option<u32>, BackupError> {
+    let Some(v1::HomeSettings { region, .. }) = planned else { return Ok(None) };
+    let stream = admin.get_stream(name).await?;
+    let (home, status) =
+        stream.settings.and_then(|settings| settings.home).zip(stream.home).unwrap_or_default();
+    if home.region != *region || term.is_some_and(|term| term != status.term) {
+        return Err(BackupError::Input(format!(
+            "the home of {tenant}/{name} moved during the restore. Run `meridian stream move {name} --to {region} \
+             --tenant {tenant}`, and then the same command again. If it reports a conflict, delete the stream first"
+        )));
+    }
+    Ok(Some(status.term))
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_sdk::ApiError;
+    use meridian_types::StreamId;
+
+    use super::*;
+
+    fn settings(home: &str) -> v1::StreamSettings {
+        let home = (!home.is_empty())
+            .then(|| v1::HomeSettings { region: home.to_owned(), automatic_failover: true });
+        v1::StreamSettings { home, ..Default::default() }
+    }
+
+    #[test]
+    fn home_stream_is_restored_in_its_home() {
+        let place = |in_backup: &str, in_cluster: Option<&str>| {
+            let mut planned = settings(in_backup);
+            place_home("eu", &mut planned, in_cluster.map(settings).as_ref()).map(|()| planned)
+        };
+        assert_eq!(place("us", None), Ok(settings("eu")));
+        assert_eq!(place("us", Some("eu")), Ok(settings("eu")));
+        assert_eq!(place("", Some("")), Ok(settings("")));
+        assert!(place("us", Some("")).unwrap_err().contains("but not in the cluster"));
+        for in_backup in ["", "us"] {
+            assert!(place(in_backup, Some("us")).unwrap_err().contains("--region us"));
+        }
+    }
+
+    #[test]
+    fn unlisted_segments_may_be_late() {
+        use v1::home_segment::Kind;
+        let is_suspected = |term, kinds: &[Kind]| {
+            let segments =
+                kinds.iter().map(|&kind| v1::HomeSegment { kind: kind.into(), ..Default::default() });
+            may_have_late_events(&v1::HomeStatus { term, segments: segments.collect(), ..Default::default() })
+        };
+        assert!(!is_suspected(1, &[]) && !is_suspected(11, &[Kind::Planned; 10]));
+        assert!(is_suspected(12, &[Kind::Planned; 10]));
+        assert!(is_suspected(3, &[Kind::Forced, Kind::Planned, Kind::Late]));
+    }
+
+    #[test]
+    fn only_a_cursor_past_a_cut_has_a_replacement() {
+        let (error, cursor) = (ApiError::new(Reason::BadCursor, "no"), Cursor::start(StreamId(7)));
+        let replacement = |error| ordered_cursor(&ConsumeError::Client(SdkError::Refused(error)));
+        assert_eq!(replacement(error.clone().with("cursor", &cursor)), Some(cursor));
+        assert_eq!(replacement(error), None);
+    }
+}

@@ -66,6 +66,9 @@ pub struct Args {
     /// Import the groups that match this regular expression as global groups, which can fail over to another region.
     #[arg(long, value_name = "REGEX", conflicts_with = "no_groups")]
     global_groups: Vec<Pattern>,
+    /// Create home streams, whose home is this region. It must be the region that the import connects to.
+    #[arg(long, value_name = "REGION")]
+    home: Option<String>,
     /// Skip events that exceed the stream's size limit, and report each one.
     #[arg(long)]
     skip_too_large: bool,
@@ -157,6 +160,7 @@ async fn run_import(
         group_patterns: args.groups,
         no_groups: args.no_groups,
         global_groups: args.global_groups,
+        home_region: args.home,
     };
     let skip_options = SkipOptions {
         skip_oversized_events: args.skip_too_large,

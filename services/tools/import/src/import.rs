@@ -19,7 +19,7 @@ use crate::journal_entry::{JournalRecord, SourceTopic};
 use crate::kafka::{OffsetSpec, Topic, TopicPartition};
 use crate::offset_map::KafkaOffset;
 use crate::partition::{ImportContext, PartitionCopier};
-use crate::plan::{DestinationState, ImportPlan, ImportPlanner, TopicPlan, topic_partitions};
+use crate::plan::{DestinationState, ImportPlan, ImportPlanner, TopicPlan, home_conflict, topic_partitions};
 use crate::readiness::{ImportPhase, ImportPhaseInputs};
 use crate::{ImportError, MAX_CONCURRENT_CALLS};
 
@@ -212,7 +212,7 @@ impl Import {
 
     async fn poll(&mut self) -> Result<ImportProgress, ImportError> {
         let context = Arc::clone(&self.planner.context);
-        check_streams_exist(&context, &self.imported_topics).await?;
+        check_streams(&self.planner, &self.imported_topics).await?;
         let kafka_topics = context.kafka.list_topics().await?;
         // Update leaders before adding topics, so that a new topic that is not ready does not delay the existing ones.
         self.update_leaders(&kafka_topics)?;
@@ -382,18 +382,21 @@ fn deleted_topic_message(topic: &str, uncopied_count: u64) -> String {
     format!("topic {topic} is no longer visible in Kafka: {uncopied_description}")
 }
 
-/// Fails if a destination stream was deleted or recreated. Without this check, the import would notice only when it
-/// next stores events.
-async fn check_streams_exist(
-    context: &ImportContext,
+/// Fails if a destination stream was deleted or recreated, or if its home has moved. Without this check, the import
+/// would notice only when it next stores events.
+async fn check_streams(
+    planner: &ImportPlanner,
     imported_topics: &BTreeMap<String, ImportedTopic>,
 ) -> Result<(), ImportError> {
-    let admin = context.client.admin();
-    let stream_ids: BTreeSet<u64> = admin.list_streams().await?.into_iter().map(|row| row.id).collect();
+    let admin = planner.context.client.admin();
+    let streams: HashMap<u64, _> = admin.list_streams().await?.into_iter().map(|row| (row.id, row)).collect();
     for imported_topic in imported_topics.values() {
         let Some(copier) = imported_topic.partitions.first() else { continue };
         let id = copier.lane.stream.0;
-        if stream_ids.contains(&id) {
+        if let Some(stream) = streams.get(&id) {
+            if let Some(reason) = home_conflict(stream, &planner.region, false) {
+                return Err(ImportError::Rejected(format!("cannot continue the import: {reason}")));
+            }
             continue;
         }
         if none_if_not_found(Reason::StreamNotFound, admin.get_stream(&copier.stream).await)?

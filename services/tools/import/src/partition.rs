@@ -404,8 +404,8 @@ impl PartitionCopier {
         for (batch, event_number) in stored_batches.iter().zip(first_event_numbers) {
             if batch.lane != self.lane {
                 let reason = format!(
-                    "cannot continue the import: the destination region was restored while the import \
-                     was running; delete stream {} and import the topic again",
+                    "cannot continue the import: the destination region was restored, or the stream's home was \
+                     moved, while the import was running; delete stream {} and import the topic again",
                     self.stream
                 );
                 return Err(ImportError::Rejected(reason));

@@ -63,14 +63,16 @@ pub struct TopicPlan {
 }
 
 impl TopicPlan {
-    /// Lists the topic settings other than retention that the stream inherits, under Kafka's setting names.
+    /// Lists the topic settings other than retention that the stream inherits, under Kafka's setting names, and the
+    /// stream's home.
     pub fn config_summary(&self) -> Vec<String> {
         let get_label = |name| self.settings.labels.get(name);
         let max_bytes = get_label(MESSAGE_BYTES_LABEL).map(|bytes| format!("max.message.bytes={bytes}"));
         let compaction_label = get_label(CleanupPolicy::LABEL).map(|policy| {
             format!("cleanup.policy={policy} (Kafka producers must set a key; the stream is not compacted)")
         });
-        max_bytes.into_iter().chain(compaction_label).collect()
+        let home = self.settings.home.as_ref().map(|home| format!("its home in {}", home.region));
+        max_bytes.into_iter().chain(compaction_label).chain(home).collect()
     }
 }
 
@@ -93,7 +95,8 @@ pub(crate) struct ImportPlanner {
     pub selection: ImportSelection,
     /// The id of the Meridian cluster.
     cluster_uuid: String,
-    region: String,
+    /// The region that runs the import.
+    pub region: String,
 }
 
 impl ImportPlan {
@@ -124,6 +127,13 @@ impl ImportPlan {
             });
         }
         let topology = client.admin().topology().await?;
+        if let Some(home) = selection.home_region.as_ref().filter(|home| **home != topology.region) {
+            return Err(ImportError::Input(format!(
+                "cannot import with --home {home} through region {}: an import must run in the home region, so \
+                 use --region {home}",
+                topology.region
+            )));
+        }
         let journal = Journal::open(&client, timeout).await?;
         let (mut schemas, mut schema_count) = (None, None);
         if let Some(registry) = registry {
@@ -256,9 +266,18 @@ impl ImportPlanner {
             none_if_not_found(Reason::StreamNotFound, client.admin().get_stream(&plan.stream).await)?
         else {
             plan.settings = stream_settings(plan.partitions, &kafka.fetch_topic_config(name).await?);
+            plan.settings.home = self
+                .selection
+                .home_region
+                .clone()
+                .map(|region| v1::HomeSettings { region, automatic_failover: false });
             return self.check_not_imported_elsewhere(plan).await;
         };
+        let home_conflict = home_conflict(&row, &self.region, self.selection.home_region.is_some());
         (plan.settings, plan.settings_version) = (row.settings.unwrap_or_default(), row.version);
+        if let Some(reason) = home_conflict {
+            return Ok(TopicPlan { state: DestinationState::Conflict(reason), ..plan });
+        }
         let has_events =
             client.latest(&plan.stream).await?.cursor.lanes().any(|(_, next)| next > Offset::ZERO);
         // Reread the journal, because another import run may have started meanwhile.
@@ -349,8 +368,43 @@ impl ImportPlanner {
             _ if settings == plan.settings => admin.get_stream(&plan.stream).await?,
             _ => admin.update_stream(&plan.stream, settings, plan.settings_version).await?,
         };
+        if let Some(reason) = home_conflict(&stream_info, &self.region, self.selection.home_region.is_some())
+        {
+            return Err(ImportError::Rejected(reason));
+        }
         Ok(StreamId(stream_info.id))
     }
+}
+
+/// Returns the reason why a stream's home prevents an import through `region`. An import counts events and sets group
+/// positions in its own region's lanes, so those must be the only lanes of a home stream.
+pub(crate) fn home_conflict(stream: &v1::Stream, region: &str, needs_home: bool) -> Option<String> {
+    let name = stream.name.as_ref().map_or("", |name| name.stream.as_str());
+    let Some(home) = stream.settings.as_ref().and_then(|settings| settings.home.as_ref()) else {
+        return needs_home.then(|| {
+            format!(
+                "stream {name} is not a home stream, and cannot become one: delete it, choose another stream with \
+                 --rename, or omit --home"
+            )
+        });
+    };
+    let mut segments = stream.home.iter().flat_map(|status| &status.segments);
+    let is_foreign = |segment: &v1::HomeSegment| {
+        segment.events > 0 && (segment.region != region || segment.kind() == v1::home_segment::Kind::Late)
+    };
+    if segments.any(is_foreign) {
+        return Some(format!(
+            "stream {name} has events from a move of its home. If the migration is finished, exclude the topic. \
+             Otherwise, delete the stream, or choose another stream with --rename"
+        ));
+    }
+    (home.region != region).then(|| {
+        format!(
+            "the home of stream {name} is region {}, but the import runs in region {region}: run `meridian stream \
+             move {name} --to {region}`, and start the import again",
+            home.region
+        )
+    })
 }
 
 /// Returns a warning that lists the share groups, which are not imported. Groups without members are listed too,
@@ -562,6 +616,31 @@ mod tests {
             joined_summary.starts_with("max.message.bytes=3000000 and cleanup.policy=compact ("),
             "{joined_summary}"
         );
+    }
+
+    #[test]
+    fn home_stream_must_have_only_the_importing_home() {
+        use v1::home_segment::Kind;
+        let conflict = |home: &str, (region, kind, events): (&str, Kind, u64)| {
+            let home = Some(v1::HomeSettings { region: home.to_owned(), automatic_failover: false });
+            let segment =
+                v1::HomeSegment { region: region.to_owned(), kind: kind.into(), events, ended_at_ms: 1 };
+            let stream = v1::Stream {
+                settings: Some(v1::StreamSettings { home, ..Default::default() }),
+                home: Some(v1::HomeStatus { segments: vec![segment], ..Default::default() }),
+                ..Default::default()
+            };
+            home_conflict(&stream, "us", false)
+        };
+        assert_eq!(conflict("us", ("eu", Kind::Planned, 0)), None);
+        assert_eq!(conflict("us", ("us", Kind::Forced, 9)), None);
+        assert!(conflict("eu", ("us", Kind::Planned, 9)).unwrap().contains("--to us"));
+        assert!(
+            conflict("us", ("eu", Kind::Planned, 1)).is_some()
+                && conflict("us", ("us", Kind::Late, 1)).is_some()
+        );
+        assert_eq!(home_conflict(&v1::Stream::default(), "us", false), None);
+        assert!(home_conflict(&v1::Stream::default(), "us", true).unwrap().contains("not a home stream"));
     }
 
     #[test]

@@ -38,6 +38,8 @@ pub struct ImportSelection {
     pub no_groups: bool,
     /// Groups that match these patterns are created as global groups.
     pub global_groups: Vec<Pattern>,
+    /// If set, the streams are home streams with this home, which must be the region that runs the import.
+    pub home_region: Option<String>,
 }
 
 impl ImportSelection {

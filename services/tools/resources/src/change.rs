@@ -60,6 +60,7 @@ impl Change {
         match (&mut desired, current.as_ref().map(|current| (&current.spec, current.revision))) {
             (Spec::Stream(new), Some((Spec::Stream(old), revision))) => {
                 new.dead_letters_of.clone_from(&old.dead_letters_of);
+                new.keep_home_of(old);
                 if *new == *old {
                     return Ok(None);
                 }

@@ -57,11 +57,24 @@ fn removed_settings_return_to_their_defaults() {
 }
 
 #[test]
+fn failover_is_not_undone() {
+    let moved = json!({"home": {"region": "eu", "automaticFailover": true}});
+    for declared in [json!({}), json!({"home": {"region": "us", "automaticFailover": true}})] {
+        assert_eq!(plan(Kind::Stream, moved.clone(), declared), Ok(None));
+    }
+    assert_eq!(
+        summary(Kind::Stream, moved, json!({"home": {"region": "us"}})),
+        "update stream shop/orders: home.automaticFailover true -> (default)"
+    );
+}
+
+#[test]
 fn rejects_changes_that_the_object_cannot_make() {
     for (kind, old, new) in [
         (Kind::Stream, json!({"partitions": 8}), json!({})),
         (Kind::Stream, json!({}), json!({"regions": ["eu"]})),
         (Kind::Stream, json!({}), json!({"priority": "high"})),
+        (Kind::Stream, json!({}), json!({"home": {}})),
         (Kind::Group, json!({"stream": "a", "scope": "global"}), json!({"stream": "a"})),
         (Kind::Group, json!({"stream": "a"}), json!({"stream": "a", "queue": {}})),
         (Kind::Group, json!({"stream": "a", "queue": {}}), json!({"stream": "a"})),

@@ -29,6 +29,6 @@ pub use group::{GroupSpec, QueueSpec, Scope, StartPosition};
 pub use object::{API_VERSION, DeletionPolicy, Kind, ObjectId};
 pub use resource::{Resource, Spec};
 pub use schema::{Compatibility, CompatibilityPolicy, SchemaFormat, SchemaReference, SchemaSpec};
-pub use stream::{Contract, Enforcement, Priority, RegionRetention, StreamSpec};
+pub use stream::{Contract, Enforcement, Home, Priority, RegionRetention, StreamSpec};
 pub use tenant::{Quota, RegionRef, TenantSpec};
 pub use units::{Period, Size};

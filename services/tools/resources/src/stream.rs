@@ -57,6 +57,9 @@ pub struct StreamSpec {
     /// Makes a new stream follow the regions and priority of this stream, as a dead-letter stream does.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub dead_letters_of: Option<String>,
+    /// Makes a new stream a home stream, which one region writes. If omitted, an existing home stream keeps its home.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub home: Option<Home>,
     /// Maximum size of an event, up to `8MiB`. Defaults to `1MiB`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_message_bytes: Option<Size>,
@@ -75,6 +78,19 @@ pub struct StreamSpec {
     /// Whether deleting this resource deletes the stream and its events. Defaults to `Retain`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub deletion_policy: Option<DeletionPolicy>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[schemars(!deny_unknown_fields)]
+pub struct Home {
+    /// The first home. Defaults to the region in which the stream is created. It is ignored once the stream exists, so
+    /// that a failover is never undone.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub region: String,
+    /// Whether the home moves by itself when a majority of the regions and witnesses cannot reach it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub automatic_failover: bool,
 }
 
 /// The retention in one region. An omitted limit is inherited from the stream.
@@ -239,6 +255,9 @@ impl StreamSpec {
             regions: sorted(settings.regions.filter(|_| has_own_placement).unwrap_or_default().names),
             priority: priority.filter(|_| has_own_placement),
             dead_letters_of,
+            home: settings
+                .home
+                .map(|home| Home { region: home.region, automatic_failover: home.automatic_failover }),
             max_message_bytes: take_setting(&mut labels, is_valid_size).map(|size| Size::from_bytes(size.0)),
             cleanup_policy: take_setting(&mut labels, |_: &CleanupPolicy| true)
                 .map(|policy| policy.to_string()),
@@ -260,6 +279,9 @@ impl StreamSpec {
         }
         if self.dead_letters_of.is_some() && (!self.regions.is_empty() || self.priority.is_some()) {
             return Err(Error::invalid_field("deadLettersOf", "cannot be combined with regions or priority"));
+        }
+        if self.dead_letters_of.is_some() && self.home.is_some() {
+            return Err(Error::invalid_field("home", "cannot be combined with deadLettersOf"));
         }
         let mut region_retention = BTreeMap::new();
         for (region, limits) in self.region_retention.iter().filter(|(_, limits)| !is_default(*limits)) {
@@ -286,6 +308,10 @@ impl StreamSpec {
             regions: non_default(v1::StreamRegions { names: region_set(&self.regions)? }),
             priority: priority.into(),
             dead_letters_of: self.dead_letters_of.clone().unwrap_or_default(),
+            home: self
+                .home
+                .clone()
+                .map(|Home { region, automatic_failover }| v1::HomeSettings { region, automatic_failover }),
             ..v1::StreamSettings::default()
         })
     }
@@ -307,8 +333,21 @@ impl StreamSpec {
         Ok(labels)
     }
 
+    /// Adopts the current home region of an existing home stream, because only a move or a failover may change it.
+    pub(crate) fn keep_home_of(&mut self, current: &Self) {
+        if let Some(current) = &current.home {
+            self.home.get_or_insert_with(|| current.clone()).region.clone_from(&current.region);
+        }
+    }
+
     /// Fails if the existing stream cannot be changed to this spec.
     pub(crate) fn check_update(&self, current: &Self, revision: StreamRevision) -> Result<(), Error> {
+        if self.home.is_some() && current.home.is_none() {
+            return Err(Error::Immutable(
+                "cannot add a home to a stream that was created without one; remove spec.home, or create a new stream"
+                    .to_owned(),
+            ));
+        }
         if let Some(contract) = &current.contract
             && contract.report_only
             && contract.description.ends_with(SUSPENSION_MARKER)
@@ -365,7 +404,14 @@ impl StreamSpec {
             None => {
                 admin.create(name, settings).await?;
             }
-            Some(current) if *self != (Self { contract: self.contract.clone(), ..current.clone() }) => {
+            Some(current)
+                if *self
+                    != (Self {
+                        contract: self.contract.clone(),
+                        home: self.home.clone(),
+                        ..current.clone()
+                    }) =>
+            {
                 // An update preserves these three settings if they are unset, so their defaults must be explicit.
                 settings.deletion_protection = Some(self.deletion_protection);
                 settings.regions = (self.regions != current.regions)
@@ -374,9 +420,15 @@ impl StreamSpec {
                     settings.set_priority(StreamPriority::Normal);
                 }
                 settings.dead_letters_of.clear();
+                settings.home = None;
                 admin.update_stream(name, settings, revision.version).await?;
             }
             Some(_) => {}
+        }
+        if let Some(home) = &self.home
+            && current.is_some_and(|current| current.home != self.home)
+        {
+            admin.set_automatic_failover(name, home.automatic_failover).await?;
         }
         if self.contract.as_ref() != current.and_then(|current| current.contract.as_ref()) {
             admin.put_stream_contract(name, self.contract.clone().unwrap_or_default().into_wire()).await?;

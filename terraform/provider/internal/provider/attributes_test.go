@@ -90,10 +90,19 @@ func limitCase(name, first, second string) attributeCase {
 	return attributeCase{name: name, config: stages{first, second}, cluster: stages{first, second}}
 }
 
+// flagCase returns the case for a boolean attribute that defaults to false.
+func flagCase(name, field string) attributeCase {
+	return attributeCase{name: name, field: field, config: stages{"false", "true"}, cluster: stages{"", "true"}}
+}
+
 var labelsCase = attributeCase{name: "labels", config: stages{`{ a = "1" }`, `{ b = "2" }`}, cluster: stages{"map[a:1]", "map[b:2]"}}
 
 var resourceCases = slices.Concat(schemaCases, []resourceCase{
-	{kind: "tenant", importID: "table", read: rowOf(func(c *clusterClient) *listCache[*v1.Tenant] { return c.tenants }, "table"), attributes: []attributeCase{
+	{kind: "tenant", importID: "table", read: func(ctx context.Context, c *clusterClient) (map[string]any, error) {
+		tenant, err := c.tenants.get(ctx, "table")
+		return fieldsOf(err, tenant, tenant.GetKafkaDefaults())
+	}, attributes: []attributeCase{
+		flagCase("kafka_home_topics", "home_topics"), flagCase("kafka_automatic_failover", "automatic_failover"), flagCase("kafka_global_groups", "global_groups"),
 		{name: "name", config: always(`"table"`), cluster: always("table")},
 		{name: "destroy_dead_letters", config: stages{"false", "true"}, local: true},
 	}},
@@ -120,6 +129,16 @@ var resourceCases = slices.Concat(schemaCases, []resourceCase{
 		{name: "max_message_bytes", field: "effective_max_message_bytes", config: stages{"2000000", "3000000"}, cluster: stages{"2000000", "3000000"}},
 		{name: "cleanup_policy", field: "effective_cleanup_policy", config: stages{`"compact"`, `"compact,delete"`},
 			cluster: stages{"CLEANUP_POLICY_COMPACT", "CLEANUP_POLICY_COMPACT_DELETE", "CLEANUP_POLICY_DELETE"}},
+	}},
+	{kind: "stream", label: "home", read: func(ctx context.Context, c *clusterClient) (map[string]any, error) {
+		stream, err := c.fetchStream(ctx, "table", "home")
+		return fieldsOf(err, stream.GetName(), stream.GetSettings().GetHome())
+	}, attributes: []attributeCase{
+		{name: "tenant", config: always("meridian_tenant.it.name"), cluster: always("table")},
+		{name: "name", field: "stream", config: always(`"home"`), cluster: always("home")},
+		{name: "deletion_protection", config: always("false"), local: true},
+		{name: "home_region", field: "region", config: stages{`"eu"`, `"us"`, `"us"`}, cluster: stages{"eu", "us", "us"}},
+		flagCase("automatic_failover", ""),
 	}},
 	{kind: "consumer_group", importID: "table/orders@billing", read: groupFields("billing"), attributes: groupCases("billing")},
 	// Removing the scope replaces a queue, so the settings are tested on another one.

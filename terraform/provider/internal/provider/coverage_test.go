@@ -3,6 +3,7 @@
 package provider
 
 import (
+	"cmp"
 	"go/ast"
 	"go/parser"
 	"go/token"
@@ -45,7 +46,8 @@ var exclusions = map[string]string{
 	"ClusterService.SetReplication":   "It applies to the connected region, and depends on that region's nodes: `meridian region replication`.",
 	"ClusterService.RestoreRegion":    "An operator must accept the data loss: `meridian region restore`.",
 
-	"TopologyService.SetShardCount": "It cannot be undone, and applies only to streams created afterwards: `meridian shard grow`.",
+	"TopologyService.SetShardCount":  "It cannot be undone, and applies only to streams created afterwards: `meridian shard grow`.",
+	"TopologyService.FailOverRegion": "A one-time action: `meridian region failover`.",
 
 	"QueueService.PutShareGroupSettings":  "Kafka's admin clients call it. The queue resource has the same settings.",
 	"QueueService.ListShareGroupSettings": "Kafka's admin clients and backups call it.",
@@ -78,6 +80,11 @@ var exclusions = map[string]string{
 	"RateCard.changed_at_ms":           "The catalog assigns it.",
 }
 
+// attributeNames maps the fields whose attribute has another name.
+var attributeNames = map[string]string{"StreamSettings.home": "home_region", "HomeSettings.region": "home_region",
+	"KafkaDefaults.home_topics": "kafka_home_topics", "KafkaDefaults.automatic_failover": "kafka_automatic_failover",
+	"KafkaDefaults.global_groups": "kafka_global_groups"}
+
 // Every new API method or setting needs a resource, or an entry in exclusions.
 func TestProviderCoversTheAPI(t *testing.T) {
 	called, seen := calledMethods(t), map[string]bool{}
@@ -104,11 +111,13 @@ func TestProviderCoversTheAPI(t *testing.T) {
 	}
 	for settings, of := range map[protoreflect.ProtoMessage]resource.Resource{&v1.StreamSettings{}: &streamResource{}, &v1.QueueSettings{}: &queueResource{},
 		&v1.Organisation{}: &organisationResource{}, &v1.Quota{}: &quotaResource{}, &v1.Budget{}: &budgetResource{}, &v1.RateCard{}: &rateCardResource{},
-		&v1.SchemaSettings{}: &schemaConfigResource{}, &v1.StreamContract{}: &contractResource{}} {
+		&v1.SchemaSettings{}: &schemaConfigResource{}, &v1.StreamContract{}: &contractResource{},
+		&v1.HomeSettings{}: &streamResource{}, &v1.KafkaDefaults{}: &tenantResource{}} {
 		message, attributes := settings.ProtoReflect().Descriptor(), schemaOf(of).Attributes
 		for i := range message.Fields().Len() {
 			name := string(message.Fields().Get(i).Name())
-			check(string(message.Name())+"."+name, attributes[name] != nil)
+			field := string(message.Name()) + "." + name
+			check(field, attributes[cmp.Or(attributeNames[field], name)] != nil)
 		}
 	}
 	for name := range exclusions {

@@ -131,13 +131,15 @@ type streamsModel struct {
 }
 
 type streamRow struct {
-	ID              types.String      `tfsdk:"id"`
-	Name            types.String      `tfsdk:"name"`
-	Partitions      types.Int64       `tfsdk:"partitions"`
-	MinRegions      types.Int64       `tfsdk:"min_regions"`
-	MaxMessageBytes types.Int64       `tfsdk:"max_message_bytes"`
-	CleanupPolicy   types.String      `tfsdk:"cleanup_policy"`
-	Labels          map[string]string `tfsdk:"labels"`
+	ID                types.String      `tfsdk:"id"`
+	Name              types.String      `tfsdk:"name"`
+	Partitions        types.Int64       `tfsdk:"partitions"`
+	MinRegions        types.Int64       `tfsdk:"min_regions"`
+	MaxMessageBytes   types.Int64       `tfsdk:"max_message_bytes"`
+	CleanupPolicy     types.String      `tfsdk:"cleanup_policy"`
+	CurrentHomeRegion types.String      `tfsdk:"current_home_region"`
+	AutomaticFailover bool              `tfsdk:"automatic_failover"`
+	Labels            map[string]string `tfsdk:"labels"`
 }
 
 func (d *streamsData) Metadata(_ context.Context, req datasource.MetadataRequest, resp *datasource.MetadataResponse) {
@@ -151,10 +153,12 @@ func (d *streamsData) Schema(_ context.Context, _ datasource.SchemaRequest, resp
 		"name_contains": schema.StringAttribute{Optional: true, MarkdownDescription: "List only streams whose name contains this text. The match is case-insensitive."},
 		"streams": computedList("The matching streams, sorted by name.", map[string]schema.Attribute{
 			"id": computedString("Numeric ID of the stream."), "name": computedString("Name of the stream."), "partitions": computedInt64("Number of partitions."),
-			"min_regions":       computedInt64("Minimum number of regions that must store an event on disk before it is acknowledged. With `0`, each publisher chooses."),
-			"max_message_bytes": computedInt64("Configured maximum size of an event, in bytes. Null if the stream has the default limit."),
-			"cleanup_policy":    computedString("Configured Kafka cleanup policy. Null if the stream has none."),
-			"labels":            schema.MapAttribute{Computed: true, ElementType: types.StringType, MarkdownDescription: "Labels of the stream."},
+			"min_regions":         computedInt64("Minimum number of regions that must store an event on disk before it is acknowledged. With `0`, each publisher chooses."),
+			"max_message_bytes":   computedInt64("Configured maximum size of an event, in bytes. Null if the stream has the default limit."),
+			"cleanup_policy":      computedString("Configured Kafka cleanup policy. Null if the stream has none."),
+			"current_home_region": computedString(currentHomeDescription),
+			"automatic_failover":  schema.BoolAttribute{Computed: true, MarkdownDescription: "Whether the stream is a home stream that fails over automatically."},
+			"labels":              schema.MapAttribute{Computed: true, ElementType: types.StringType, MarkdownDescription: "Labels of the stream."},
 		}),
 	}}
 }
@@ -193,7 +197,8 @@ func (d *streamsData) Read(ctx context.Context, req datasource.ReadRequest, resp
 		model.Streams = append(model.Streams, streamRow{
 			types.StringValue(strconv.FormatUint(row.GetId(), 10)), types.StringValue(name),
 			types.Int64Value(int64(row.GetSettings().GetPartitions())), types.Int64Value(int64(row.GetSettings().GetMinRegions())),
-			maxBytes, parseCleanupPolicy(labels[cleanupPolicyLabel]), labels,
+			maxBytes, parseCleanupPolicy(labels[cleanupPolicyLabel]),
+			currentHome(row.GetSettings()), row.GetSettings().GetHome().GetAutomaticFailover(), labels,
 		})
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &model)...)

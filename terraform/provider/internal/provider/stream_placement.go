@@ -21,7 +21,7 @@ import (
 )
 
 const (
-	// placementLevel is the feature level from which nodes enforce regions and priorities.
+	// placementLevel is the feature level from which nodes enforce regions, priorities and homes.
 	placementLevel  = 13
 	defaultPriority = "normal"
 )
@@ -33,7 +33,7 @@ var priorities = map[string]v1.StreamPriority{
 	"low": v1.StreamPriority_STREAM_PRIORITY_LOW, defaultPriority: v1.StreamPriority_STREAM_PRIORITY_NORMAL, "high": v1.StreamPriority_STREAM_PRIORITY_HIGH,
 }
 
-var errPlacementUnsupported = errors.New("a node runs version 0.2.0 or older, which would ignore `regions` and `priority`. " +
+var errPlacementUnsupported = errors.New("a node runs version 0.2.0 or older, which would ignore `regions`, `priority` and `home_region`. " +
 	"Upgrade the cluster's nodes, then apply again")
 
 // regionsAttribute rejects an empty set, so that a variable that is empty by mistake cannot remove a restriction.
@@ -97,9 +97,9 @@ func (m *streamModel) applyPlacementTo(settings *v1.StreamSettings) {
 	}
 }
 
-// checkPlacementSupported returns an error if an older node could drop the settings' regions or priority, and copy the events everywhere.
+// checkPlacementSupported returns an error if an older node could drop the settings' regions, priority or home.
 func (c *clusterClient) checkPlacementSupported(ctx context.Context, settings *v1.StreamSettings) error {
-	if len(settings.GetRegions().GetNames()) == 0 && priorityName(settings) == defaultPriority {
+	if len(settings.GetRegions().GetNames()) == 0 && priorityName(settings) == defaultPriority && settings.GetHome() == nil {
 		return nil
 	}
 	supported, err := c.supports(ctx, placementLevel)

@@ -3,9 +3,11 @@
 package provider
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -47,10 +49,13 @@ type streamModel struct {
 	MinRegions          types.Int64  `tfsdk:"min_regions"`
 	Regions             types.Set    `tfsdk:"regions"`
 	Priority            types.String `tfsdk:"priority"`
+	HomeRegion          types.String `tfsdk:"home_region"`
+	AutomaticFailover   types.Bool   `tfsdk:"automatic_failover"`
 	MaxMessageBytes     types.Int64  `tfsdk:"max_message_bytes"`
 	CleanupPolicy       types.String `tfsdk:"cleanup_policy"`
 	DeletionProtection  types.Bool   `tfsdk:"deletion_protection"`
 	ID                  types.String `tfsdk:"id"`
+	CurrentHomeRegion   types.String `tfsdk:"current_home_region"`
 	EffectivePartitions types.Int64  `tfsdk:"effective_partitions"`
 	EffectiveLabels     types.Map    `tfsdk:"effective_labels"`
 	EffectiveProtection types.Bool   `tfsdk:"effective_deletion_protection"`
@@ -94,14 +99,16 @@ func (r *streamResource) Schema(_ context.Context, _ resource.SchemaRequest, res
 				MarkdownDescription: "Complete set of the stream's labels, apart from those that `max_message_bytes` and `cleanup_policy` set. " +
 					"`{}` removes labels that were set outside Terraform; " +
 					"omitting the attribute leaves them unchanged."},
-			"retention_ms":      retentionTime("How long events are retained"),
-			"retention_bytes":   retentionSize("Maximum bytes retained for each lane (the events that one region writes to one partition)"),
-			"region_retention":  regionRetention(),
-			"min_regions":       minRegions(),
-			"regions":           streamRegions(),
-			"priority":          streamPriority(),
-			"max_message_bytes": maxMessageBytes(),
-			"cleanup_policy":    cleanupPolicy(),
+			"retention_ms":       retentionTime("How long events are retained"),
+			"retention_bytes":    retentionSize("Maximum bytes retained for each lane (the events that one region writes to one partition)"),
+			"region_retention":   regionRetention(),
+			"min_regions":        minRegions(),
+			"regions":            streamRegions(),
+			"priority":           streamPriority(),
+			"home_region":        homeRegion(),
+			"automatic_failover": automaticFailover(),
+			"max_message_bytes":  maxMessageBytes(),
+			"cleanup_policy":     cleanupPolicy(),
 			"deletion_protection": schema.BoolAttribute{Optional: true, Computed: true, Default: booldefault.StaticBool(true),
 				MarkdownDescription: "Whether Terraform and the cluster refuse to delete the stream and its events. Defaults to `true`. " +
 					"To delete the stream, set this to `false` and apply first. " +
@@ -110,6 +117,7 @@ func (r *streamResource) Schema(_ context.Context, _ resource.SchemaRequest, res
 				MarkdownDescription: "Whether the cluster refuses to delete the stream, for any client. Always `false` while any node runs version 0.2.0 or older."},
 			"id": schema.StringAttribute{Computed: true, PlanModifiers: useState,
 				MarkdownDescription: "Numeric ID of the stream. A stream that is recreated with the same name gets a new ID."},
+			"current_home_region":  schema.StringAttribute{Computed: true, MarkdownDescription: currentHomeDescription},
 			"effective_partitions": schema.Int64Attribute{Computed: true, MarkdownDescription: "Current number of partitions."},
 			"effective_labels": schema.MapAttribute{Computed: true, ElementType: types.StringType,
 				MarkdownDescription: "Current labels of the stream."},
@@ -168,6 +176,7 @@ func (r *streamResource) ModifyPlan(ctx context.Context, req resource.ModifyPlan
 				fmt.Sprintf("Partitions cannot be removed, so the stream still has %d after you remove this attribute.", state.EffectivePartitions.ValueInt64()))
 		}
 	}
+	plan.planHome(&state, isNew || len(resp.RequiresReplace) > 0, &resp.Diagnostics)
 	plan.EffectiveProtection = r.plannedProtection(ctx, req.Config, &state, &plan, &resp.Diagnostics)
 	plan.EffectivePartitions = plan.Partitions
 	if plan.Partitions.IsNull() {
@@ -195,6 +204,7 @@ func (m streamModel) withDefaultsForRemoved(state *streamModel) *streamModel {
 	resetIfRemoved(&m.MinRegions, state.MinRegions, types.Int64Value(0))
 	resetIfRemoved(&m.Regions, state.Regions, allRegions)
 	resetIfRemoved(&m.Priority, state.Priority, types.StringValue(defaultPriority))
+	resetIfRemoved(&m.AutomaticFailover, state.AutomaticFailover, types.BoolValue(false))
 	resetIfRemoved(&m.Labels, state.Labels, types.MapValueMust(types.StringType, nil))
 	// If `labels` is managed, it decides whether the label of a removed attribute stays.
 	if m.Labels.IsNull() {
@@ -258,6 +268,7 @@ func (m *streamModel) setFrom(ctx context.Context, stream *v1.Stream) diag.Diagn
 	m.EffectiveProtection = types.BoolValue(settings.GetDeletionProtection())
 	m.setMinRegionsFrom(settings, imported)
 	m.setPlacementFrom(settings, imported)
+	m.setHomeFrom(settings, imported)
 	diags.Append(m.setRetentionFrom(ctx, settings, imported)...)
 	return diags
 }
@@ -306,7 +317,7 @@ func (r *streamResource) Create(ctx context.Context, req resource.CreateRequest,
 		}
 		plan.Tenant = types.StringValue(tenant)
 	}
-	settings := &v1.StreamSettings{}
+	settings := &v1.StreamSettings{Home: plan.initialHome()}
 	if !appendOK(&resp.Diagnostics, plan.applyTo(ctx, settings)) {
 		return
 	}
@@ -375,6 +386,7 @@ func (r *streamResource) Read(ctx context.Context, req resource.ReadRequest, res
 		return
 	}
 	resp.Diagnostics.Append(state.setFrom(ctx, stream)...)
+	state.warnIfAwayFromHome(&resp.Diagnostics)
 	if actual := state.EffectivePartitions.ValueInt64(); !state.Partitions.IsNull() && state.Partitions.ValueInt64() < actual {
 		resp.Diagnostics.AddAttributeWarning(path.Root("partitions"), "The stream "+state.title()+" has more partitions than are configured",
 			fmt.Sprintf("The number of partitions was increased to %d outside Terraform, and cannot be reduced. Set partitions = %d.", actual, actual))
@@ -397,16 +409,30 @@ func (r *streamResource) Update(ctx context.Context, req resource.UpdateRequest,
 		return
 	}
 	expectedVersion, _ := strconv.ParseUint(string(encoded), 10, 64)
-	stream, diags := r.updateStream(ctx, plan.withDefaultsForRemoved(&state), expectedVersion)
-	if !appendOK(&resp.Diagnostics, diags) {
-		return
+	desired := plan.withDefaultsForRemoved(&state)
+	// The home must leave a region before that region is removed, and can enter a region only after it is added.
+	steps := []func() (*v1.Stream, diag.Diagnostics){
+		func() (*v1.Stream, diag.Diagnostics) { return r.updateHome(ctx, &state, desired) },
+		func() (*v1.Stream, diag.Diagnostics) { return r.updateStream(ctx, desired, expectedVersion) },
+	}
+	if plan.isAddingHomeRegion(&state) {
+		slices.Reverse(steps)
+	}
+	var stream *v1.Stream
+	for _, step := range steps {
+		changed, diags := step()
+		if !appendOK(&resp.Diagnostics, diags) {
+			return
+		}
+		stream = cmp.Or(changed, stream)
 	}
 	if stream != nil {
 		r.streamsOf(plan.Tenant.ValueString()).put(plan.Name.ValueString(), stream)
-		// With ignore_changes, the planned labels can hold the old value of a topic setting. Terraform requires them unchanged.
-		planned := plan.Labels
+		// Terraform requires the planned values unchanged. With ignore_changes, the labels can hold the old value of a topic setting,
+		// and the home can have changed since the plan.
+		planned := plan
 		resp.Diagnostics.Append(plan.setFrom(ctx, stream)...)
-		plan.Labels = planned
+		plan.Labels, plan.CurrentHomeRegion, plan.AutomaticFailover = planned.Labels, planned.CurrentHomeRegion, planned.AutomaticFailover
 		resp.Diagnostics.Append(resp.Private.SetKey(ctx, versionKey, encodeVersion(stream))...)
 	}
 	resp.Diagnostics.Append(resp.State.Set(ctx, &plan)...)
@@ -424,8 +450,8 @@ func (r *streamResource) updateStream(ctx context.Context, plan *streamModel, ex
 		report(&diags, "The stream "+plan.title()+" was not changed", err, streamErrorPaths)
 		return nil, diags
 	}
-	settings := proto.Clone(current.GetSettings()).(*v1.StreamSettings)
-	if !appendOK(&diags, plan.applyTo(ctx, settings)) || proto.Equal(settings, current.GetSettings()) {
+	settings := settingsWithoutHome(current)
+	if !appendOK(&diags, plan.applyTo(ctx, settings)) || proto.Equal(settings, settingsWithoutHome(current)) {
 		return nil, diags
 	}
 	if err := r.checkPlacementSupported(ctx, settings); err != nil {
@@ -442,7 +468,7 @@ func (r *streamResource) updateStream(ctx context.Context, plan *streamModel, ex
 			settings.DeletionProtection = nil
 		}
 		reread, readErr := r.fetchStream(ctx, plan.Tenant.ValueString(), plan.Name.ValueString())
-		if readErr == nil && reread != nil && proto.Equal(settings, reread.GetSettings()) {
+		if readErr == nil && reread != nil && proto.Equal(settings, settingsWithoutHome(reread)) {
 			return reread, diags
 		}
 		err = fmt.Errorf("the stream was modified after the plan was created, and this apply would overwrite that change. Plan again and review the difference")

@@ -33,6 +33,7 @@ type tenantModel struct {
 	Name               types.String `tfsdk:"name"`
 	Regions            types.Set    `tfsdk:"regions"`
 	DestroyDeadLetters types.Bool   `tfsdk:"destroy_dead_letters"`
+	kafkaDefaultsModel
 }
 
 type tenantIdentity struct {
@@ -52,6 +53,14 @@ func (r *tenantResource) Schema(_ context.Context, _ resource.SchemaRequest, res
 				MarkdownDescription: "Name of the tenant. Changing it replaces the tenant."},
 			"regions": regionsAttribute("Regions that may store the tenant's streams, dead letters and group state. Defaults to all regions. " +
 				"You can first set it only while the tenant has no streams. If you never set it, Terraform leaves the tenant's regions unchanged."),
+			"kafka_home_topics": schema.BoolAttribute{Optional: true,
+				MarkdownDescription: "Whether the topics that Kafka clients create are home streams, with their home in the region that creates them. " +
+					"Defaults to `false`. Existing topics do not change."},
+			"kafka_automatic_failover": schema.BoolAttribute{Optional: true,
+				MarkdownDescription: "Whether the topics that Kafka clients create fail over automatically. Defaults to `false`. " +
+					"Requires `kafka_home_topics`, and at least three regions or witnesses."},
+			"kafka_global_groups": schema.BoolAttribute{Optional: true,
+				MarkdownDescription: "Whether the consumer groups that Kafka clients create are global. Defaults to `false`. Existing groups do not change."},
 			"destroy_dead_letters": schema.BoolAttribute{Optional: true,
 				MarkdownDescription: "Whether deleting the tenant also deletes the dead-letter streams that its queues created (`STREAM.QUEUE.dead`). " +
 					"They are deleted only if the tenant has no other streams and none of them is protected. Set this to `true` and apply before you delete the tenant."},
@@ -136,12 +145,13 @@ func (r *tenantResource) Create(ctx context.Context, req resource.CreateRequest,
 		if _, err = r.access.CreateTenant(ctx, &v1.CreateTenantRequest{Name: name}); err != nil {
 			return err
 		}
-		if !plan.Regions.IsNull() {
-			if err = r.setRegions(ctx, &plan); err != nil {
-				// Do not leave an unrestricted tenant behind. If this fails too, the first error is the useful one.
-				_, _ = r.access.DeleteTenant(ctx, &v1.DeleteTenantRequest{Name: name})
-				return err
-			}
+		if err = r.setKafkaDefaults(ctx, &plan, kafkaDefaultsModel{}, nil); err == nil && !plan.Regions.IsNull() {
+			err = r.setRegions(ctx, &plan)
+		}
+		if err != nil {
+			// Do not leave a partly configured tenant behind. If this fails too, the first error is the useful one.
+			_, _ = r.access.DeleteTenant(ctx, &v1.DeleteTenantRequest{Name: name})
+			return err
 		}
 		r.tenants.put(name, &v1.Tenant{Name: name})
 		return nil
@@ -180,8 +190,12 @@ func (r *tenantResource) Read(ctx context.Context, req resource.ReadRequest, res
 	}
 	if tenant == nil {
 		resp.State.RemoveResource(ctx)
-	} else if !state.Regions.IsNull() {
-		resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root("regions"), tenantRegions(tenant))...)
+	} else {
+		state.setKafkaDefaultsFrom(tenant.GetKafkaDefaults(), state.Regions.Equal(allRegions))
+		if !state.Regions.IsNull() {
+			state.Regions = tenantRegions(tenant)
+		}
+		resp.Diagnostics.Append(resp.State.Set(ctx, &state)...)
 	}
 	r.recordCluster(ctx, resp.Private, &resp.Diagnostics)
 }
@@ -191,10 +205,21 @@ func (r *tenantResource) Update(ctx context.Context, req resource.UpdateRequest,
 	if !appendOK(&resp.Diagnostics, req.State.Get(ctx, &state)) || !appendOK(&resp.Diagnostics, req.Plan.Get(ctx, &plan)) {
 		return
 	}
-	if !plan.Regions.Equal(state.Regions) {
-		if !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
+	changesDefaults, changesRegions := plan.kafkaDefaultsModel != state.kafkaDefaultsModel, !plan.Regions.Equal(state.Regions)
+	if (changesDefaults || changesRegions) && !r.checkCluster(ctx, req.Private, &resp.Diagnostics) {
+		return
+	}
+	if changesDefaults {
+		tenants, err := r.tenants.list(ctx)
+		if err == nil {
+			err = r.setKafkaDefaults(ctx, &plan, state.kafkaDefaultsModel, tenants[plan.Name.ValueString()].GetKafkaDefaults())
+		}
+		if err != nil {
+			report(&resp.Diagnostics, "The Kafka defaults of the tenant "+plan.Name.ValueString()+" were not changed", err, nil)
 			return
 		}
+	}
+	if changesRegions {
 		if err := r.setRegions(ctx, &plan); err != nil {
 			report(&resp.Diagnostics, "The regions of the tenant "+plan.Name.ValueString()+" were not changed", err, nil)
 			return
@@ -233,6 +258,6 @@ func (r *tenantResource) Delete(ctx context.Context, req resource.DeleteRequest,
 
 func (r *tenantResource) ImportState(ctx context.Context, req resource.ImportStateRequest, resp *resource.ImportStateResponse) {
 	resource.ImportStatePassthroughWithIdentity(ctx, path.Root("name"), path.Root("name"), req, resp)
-	// Read refreshes only regions that are not null.
+	// Read recognises an import by this value, which a configuration cannot contain.
 	resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root("regions"), allRegions)...)
 }

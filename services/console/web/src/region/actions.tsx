@@ -9,6 +9,7 @@ import { ChoiceField } from '../ui/choice-field';
 import { Dialog } from '../ui/dialog';
 import { FormDialog } from '../ui/form-dialog';
 import { TextField } from '../ui/text-field';
+import { FailoverDialog } from './failover-dialog';
 import {
   type Forecast,
   forecastDrain,
@@ -44,6 +45,7 @@ export function RegionActionDialog({ action, node, shard, ...props }: RegionActi
   // Evaluated once: a node removed by this dialog disappears before the response arrives.
   const [nodeExists] = useState(() => props.state.nodes.some(({ id }) => id === node));
   if (action === 'restore') return <RestoreDialog {...props} />;
+  if (action === 'failover') return <FailoverDialog {...props} />;
   if (action === 'remove-region') return <RemoveRegionDialog {...props} />;
   if (action === 'replicas') return <ReplicasDialog {...props} />;
   if (action === 'move') return <MoveDialog {...props} name={shard} />;

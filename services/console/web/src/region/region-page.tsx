@@ -86,6 +86,9 @@ export function RegionPage() {
               <button type="button" onClick={() => open('replicas')}>
                 Replication factor…
               </button>
+              <button type="button" onClick={() => open('failover')}>
+                Fail over…
+              </button>
               <button type="button" onClick={() => open('restore')}>
                 Restore…
               </button>

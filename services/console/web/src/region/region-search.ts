@@ -9,6 +9,7 @@ export const ACTIONS = [
   'replace',
   'remove',
   'restore',
+  'failover',
   'replicas',
   'remove-region',
 ] as const;

@@ -93,6 +93,8 @@ export function ChangeDialog({ stream, onClose }: { stream: Stream; onClose: () 
         if (typeof parsedLabels === 'string') return;
         const changed = {
           ...settings,
+          // The node would reject the home if it has moved since the form opened.
+          home: undefined,
           partitions: Number(partitions),
           labels: { ...parsedLabels },
           ...guarantees,

@@ -6,6 +6,8 @@ import { Dialog } from '../ui/dialog';
 import { FormDialog } from '../ui/form-dialog';
 import { ResultFooter } from '../ui/result-footer';
 import { TextField } from '../ui/text-field';
+import { homeArgs, NO_HOME } from './home';
+import { HomeFields } from './home-fields';
 import { LabelsField } from './labels-field';
 import { minRegionsError, parseMinRegions } from './min-regions';
 import { MinRegionsField } from './min-regions-field';
@@ -39,6 +41,7 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
   const [regions, setRegions] = useState('');
   const [placement, setPlacement] = useState(DEFAULT_PLACEMENT);
   const placementOptions = placementArgs(DEFAULT_PLACEMENT, placement);
+  const [home, setHome] = useState(NO_HOME);
   const [created, setCreated] = useState<CreateStreamResponse>();
   const tenantArgs = useTenantArgs(tenant);
   const parsedLabels = parseLabels(labels);
@@ -60,7 +63,12 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
         onClose={onClose}
       >
         <div className="stack">
-          {!created.created && <p>The existing stream has the same settings. Nothing was changed.</p>}
+          {!created.created && (
+            <p>
+              The existing stream has the same settings{home.region !== '' && ', but its home may differ'}.
+              Nothing was changed.
+            </p>
+          )}
           <UnconfirmedNodes
             nodes={created.unheard}
             consequence="A node accepts events for the stream once it has applied the change."
@@ -76,7 +84,12 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
       verb="Create"
       command={
         isReady
-          ? [...createArgs(name, partitions, parsedLabels, guarantees), ...placementOptions, ...tenantArgs]
+          ? [
+              ...createArgs(name, partitions, parsedLabels, guarantees),
+              ...placementOptions,
+              ...homeArgs(home),
+              ...tenantArgs,
+            ]
           : undefined
       }
       isReady={isReady}
@@ -87,6 +100,7 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
           partitions: Number(partitions),
           labels: { ...parsedLabels },
           ...guarantees,
+          ...(home.region !== '' && { home }),
           ...(placementOptions.length > 0 && {
             regions: { names: [...placement.regions] },
             priority: placement.priority,
@@ -115,6 +129,7 @@ export function CreateDialog({ tenant, initial = '', onClose }: CreateDialogProp
       <RetentionFields age={age} onAge={setAge} size={size} onSize={setSize} />
       <MinRegionsField value={regions} onChange={setRegions} />
       <PlacementFields value={placement} onChange={setPlacement} />
+      <HomeFields value={home} onChange={setHome} />
       <LabelsField value={labels} onChange={setLabels} />
     </FormDialog>
   );

@@ -4,7 +4,7 @@ import { StreamPriority, type StreamRegion, StreamRegion_State } from '../gen/me
 import { ChoiceField } from '../ui/choice-field';
 import { type Placement, priorityName, regionsIn } from './placement';
 
-/** Nodes below this feature level ignore the regions and priority of a stream. */
+/** Nodes below this feature level ignore the regions, priority and home of a stream. */
 const PLACEMENT_FEATURE_LEVEL = 13;
 const PRIORITIES = [StreamPriority.LOW, StreamPriority.NORMAL, StreamPriority.HIGH].map(
   (priority) => [priority, priorityName(priority)] as const,

@@ -11,6 +11,7 @@ import { ChangeDialog } from './change-dialog';
 import { DeleteDialog } from './delete-dialog';
 import { PublishDialog } from './events/publish-dialog';
 import type { StreamRef } from './events/subscription';
+import { MoveHomeDialog } from './move-home-dialog';
 import { activeRegions, isStoredIn } from './placement';
 import type { StreamAction } from './search';
 import { SYSTEM_TENANT } from './tenants';
@@ -39,6 +40,7 @@ export function StreamFrame({ source, action, onAction, children }: StreamFrameP
   const allowed: Record<StreamAction, boolean> = {
     publish: useHasPermission('publish', resource) && isUserTenant && isStoredHere,
     change: useHasPermission('manage-streams', resource) && isUserTenant,
+    move: useHasPermission('manage-streams', resource) && stream?.home !== undefined,
     trim: useHasPermission('manage-streams', resource) && isUserTenant && isStoredHere,
     delete: useHasPermission('manage-streams', resource) && isUserTenant,
   };
@@ -59,6 +61,7 @@ export function StreamFrame({ source, action, onAction, children }: StreamFrameP
           <span className="row">
             {button('publish', 'Publish…')}
             {button('change', 'Edit…')}
+            {button('move', 'Move home…')}
             {button('trim', 'Trim…')}
             {button('delete', 'Delete…')}
           </span>
@@ -99,6 +102,9 @@ export function StreamFrame({ source, action, onAction, children }: StreamFrameP
       )}
       {stream !== undefined && action === 'change' && allowed.change && (
         <ChangeDialog stream={stream} onClose={close} />
+      )}
+      {stream !== undefined && action === 'move' && allowed.move && (
+        <MoveHomeDialog stream={stream} onClose={close} />
       )}
       {stream !== undefined && action === 'trim' && allowed.trim && (
         <TrimDialog stream={stream} onClose={close} />

@@ -14,6 +14,7 @@ import { Time } from '../ui/time';
 import type { StreamRef } from './events/subscription';
 import { escapeInvisible } from './events/text';
 import { GapsPanel } from './gaps/gaps-panel';
+import { HomePanel } from './home-panel';
 import { describeMinRegions } from './min-regions';
 import { type Origins, useOrigins } from './origins';
 import { describeRegions, priorityName } from './placement';
@@ -50,6 +51,7 @@ export function StreamPage() {
             }
           />
           <Settings stream={stream} />
+          <HomePanel stream={stream} />
           <GapsPanel source={source} />
           <RetentionPanel source={source} />
           <ClientsPanel source={source} />

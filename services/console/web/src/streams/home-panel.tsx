@@ -1,0 +1,68 @@
+import type { HomeSegment, Stream } from '../gen/meridian/v1/streams_pb';
+import { formatCount } from '../text/format';
+import { DescriptionList } from '../ui/description-list';
+import { Panel } from '../ui/page';
+import { StatusBadge } from '../ui/status-badge';
+import { Time } from '../ui/time';
+import { SEGMENT_KINDS } from './home';
+
+/** Shows the home of a home stream, a move in progress and the latest segments. */
+export function HomePanel({ stream: { settings, home } }: { stream: Stream }) {
+  if (home === undefined || settings?.home === undefined) return null;
+  const { region, automaticFailover } = settings.home;
+  return (
+    <Panel title="Home">
+      <DescriptionList
+        rows={[
+          ['Home region', region],
+          [
+            'Move in progress',
+            home.movingTo !== '' && (
+              <StatusBadge key="move" tone="busy">
+                {home.movingTo === region ? 'Appending late events' : `Moving to ${home.movingTo}`}{' '}
+                (publishing is paused)
+              </StatusBadge>
+            ),
+          ],
+          ['Automatic failover', automaticFailover ? 'on' : 'off'],
+          ['Term (Kafka leader epoch)', formatCount(home.term)],
+        ]}
+      />
+      {home.segments.length > 0 && <Segments segments={home.segments} />}
+    </Panel>
+  );
+}
+
+function Segments({ segments }: { segments: readonly HomeSegment[] }) {
+  return (
+    <>
+      <h3>Recent segments, newest first</h3>
+      <div className="table-frame">
+        <table className="data">
+          <thead>
+            <tr>
+              <th scope="col">Written in</th>
+              <th scope="col">Kind</th>
+              <th scope="col" className="number">
+                Events
+              </th>
+              <th scope="col">Ended</th>
+            </tr>
+          </thead>
+          <tbody>
+            {[...segments].reverse().map(({ region, kind, events, endedAtMs }) => (
+              <tr key={`${endedAtMs} ${region} ${kind}`}>
+                <td>{region}</td>
+                <td>{SEGMENT_KINDS[kind] ?? 'Unknown'}</td>
+                <td className="number">{formatCount(events)}</td>
+                <td>
+                  <Time at={endedAtMs} />
+                </td>
+              </tr>
+            ))}
+          </tbody>
+        </table>
+      </div>
+    </>
+  );
+}

@@ -262,6 +262,9 @@ mod tests {
             "meridian stream list --endpoint http://127.0.0.1:7401 --json",
             "meridian stream list --deleted --cluster c.json",
             "meridian stream recover 17 --into flights --cluster c.json --region us",
+            "meridian stream create orders --home us --automatic-failover --endpoint a:1",
+            "meridian stream update orders --automatic-failover=false --endpoint a:1",
+            "meridian stream move orders --to eu --force --yes --json --endpoint a:1",
             "meridian stream forget 17 --endpoint a:1",
             "meridian consume flights --deleted 17 --until-caught-up --endpoint a:1",
             "meridian publish flights --file f.ndjson.gz --key-field tailnum --timeout 2m --cluster c.json --region us",
@@ -301,6 +304,7 @@ mod tests {
             "meridian region add tie --founders 7 --witness --endpoint a:1",
             "meridian region remove eu --no-wait --discard-history --yes --cluster c.json",
             "meridian region remove eu --force --dry-run --json --endpoint a:1",
+            "meridian region failover us --to eu --force --dry-run --json --cluster c.json",
             "meridian region restore us --lost 1,2 --dry-run --cluster c.json",
             "meridian region set-replication 5 --cluster c.json --region us",
             "meridian verify flights --json --cluster c.json",
@@ -332,6 +336,8 @@ mod tests {
             "meridian auth can publish orders --as service:billing --endpoint a:1",
             "meridian auth new-owner --config node.toml",
             "meridian tenant create shop --endpoint a:1",
+            "meridian tenant update shop --kafka-topics home --kafka-automatic-failover --kafka-groups global",
+            "meridian tenant update shop --all-regions --kafka-automatic-failover=false",
             "meridian service-account create billing --description x --endpoint a:1",
             "meridian api-key create service:billing --expires-in 90d --file key --endpoint a:1",
             "meridian grant create service:billing publisher orders.* --endpoint a:1",
@@ -406,6 +412,18 @@ mod tests {
             }
         }
         check(&Cli::command(), "meridian", &[]);
+    }
+
+    #[test]
+    fn rejects_incomplete_commands() {
+        for line in [
+            "meridian stream create orders --automatic-failover",
+            "meridian stream move orders",
+            "meridian region failover us",
+            "meridian tenant update shop",
+        ] {
+            assert!(Cli::try_parse_from(line.split(' ')).is_err(), "{line}");
+        }
     }
 
     #[test]

@@ -34,6 +34,7 @@ mod serve;
 mod shard;
 mod shard_wait;
 mod stream;
+mod stream_home;
 mod stream_regions;
 mod support_bundle;
 mod top;

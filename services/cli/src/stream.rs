@@ -19,6 +19,7 @@ use serde::Serialize;
 
 use crate::deletions;
 use crate::retention::{self, RetentionArgs};
+use crate::stream_home::{self, HomeArgs, HomeRow, MoveArgs};
 use crate::stream_regions::{PlacementArgs, dead_letter_names, priority_name, remaining_dead_letters};
 use crate::topic_settings::TopicSettings;
 use crate::transaction::SkipStalledArgs;
@@ -38,6 +39,9 @@ pub enum Command {
     List(List),
     /// Change a stream's settings. Settings that you omit are unchanged. The partition count can only increase.
     Update(Update),
+    /// Move the home of a home stream to another region. Publishers pause until that region has all events, and
+    /// nothing is lost. Safe to repeat.
+    Move(MoveArgs),
     /// Delete a stream and its events in every region.
     Delete(Delete),
     /// Delete a stream's events before a time or cursor, in every region.
@@ -71,6 +75,8 @@ pub struct Create {
     /// Number of partitions, 1 to 1,024. Events with the same key go to the same partition.
     #[arg(long, short, value_name = "N", default_value_t = 4)]
     partitions: u32,
+    #[command(flatten)]
+    home: HomeArgs,
     #[command(flatten)]
     placement: PlacementArgs,
     #[command(flatten)]
@@ -136,6 +142,10 @@ pub struct Update {
     /// Increase the partition count to N. Some keys move to other partitions.
     #[arg(long, short, value_name = "N")]
     partitions: Option<u32>,
+    /// Force a home stream's home to another region when a majority of the regions and witnesses no longer reach it.
+    /// Pass `=false` to turn this off.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    automatic_failover: Option<bool>,
     #[command(flatten)]
     placement: PlacementArgs,
     /// Lift the restriction of `--regions`: store the stream in all regions that its tenant may use.
@@ -218,6 +228,8 @@ struct StreamRow {
     regions: RegionStates,
     #[serde(skip_serializing_if = "Option::is_none")]
     priority: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    home: Option<HomeRow>,
     /// The configured size limit, if any. Below 1 MiB, it applies only to Kafka producers.
     max_message_bytes: Option<usize>,
     /// The Kafka cleanup policy that applies.
@@ -238,7 +250,7 @@ struct RegionRetentionRow {
 
 pub async fn run(command: Command) -> Outcome {
     match command {
-        Command::Create(args) => create(args).await,
+        Command::Create(args) => Box::pin(create(args)).await,
         Command::Get(args) => {
             let admin = args.target.any_region_client(args.timeout_args.timeout)?.admin();
             let stream =
@@ -250,7 +262,11 @@ pub async fn run(command: Command) -> Outcome {
             print_stream(&StreamRow::from(stream), args.json)
         }
         Command::List(args) => list(args).await,
-        Command::Update(args) => parse_update_args(args).await,
+        Command::Update(args) => Box::pin(update(args)).await,
+        Command::Move(args) => {
+            let stream = Box::pin(stream_home::move_home(&args)).await?;
+            print_stream(&StreamRow::from(stream), args.json)
+        }
         Command::Trim(args) => retention::trim(args).await,
         Command::Explain(args) => retention::explain(args).await,
         Command::Recover(args) => deletions::recover(args).await,
@@ -306,6 +322,7 @@ async fn create(args: Create) -> Outcome {
         labels: args.label.into_iter().collect(),
         min_regions: args.min_regions,
         deletion_protection: args.deletion_protection.then_some(true),
+        home: args.home.settings(),
         ..StreamSettings::default()
     };
     args.retention.apply_to(&mut settings);
@@ -326,6 +343,12 @@ async fn create(args: Create) -> Outcome {
     if !args.json {
         let status = if response.created { "created" } else { "already exists with these settings:" };
         eprintln!("stream {} {status}", row.name);
+    }
+    if let (Some(home), Some(requested)) = (&row.home, args.home.settings()) {
+        if let Some(warning) = home.mismatch_warning(&row.name, &requested) {
+            eprintln!("meridian: warning: {warning}");
+        }
+        regions::warn_if_no_witness(&admin).await;
     }
     if args.target.region_name().is_some() && row.regions.is_empty() {
         regions::note_unrestricted(&admin, "stream", &row.name).await;
@@ -383,23 +406,27 @@ async fn list(args: List) -> Outcome {
         return Ok(Exit::Ok);
     }
     let has_restricted_stream = rows.iter().any(|row| !row.regions.is_empty());
-    let print_row = |[name, partitions, time_limit, size_limit, id, regions]: [&str; 6]| {
+    let home_width =
+        rows.iter().filter_map(|row| Some(row.home.as_ref()?.summary().len().max("HOME".len()))).max();
+    let print_row = |[name, partitions, time_limit, size_limit, id, home, regions]: [&str; 7]| {
+        let home = home_width.map(|width| format!("  {home:<width$}")).unwrap_or_default();
         let regions = if has_restricted_stream { format!("  {regions}") } else { String::new() };
-        output::print_line(format_args!(
-            "{name:<32} {partitions:>10} {time_limit:>12} {size_limit:>12} {id:>11}{regions}"
-        ))
+        let line =
+            format!("{name:<32} {partitions:>10} {time_limit:>12} {size_limit:>12} {id:>11}{home}{regions}");
+        output::print_line(line.trim_end())
     };
-    print_row(["STREAM", "PARTITIONS", "RETENTION", "SIZE LIMIT", "ID", "REGIONS"])?;
+    print_row(["STREAM", "PARTITIONS", "RETENTION", "SIZE LIMIT", "ID", "HOME", "REGIONS"])?;
     for row in rows {
         let (time_limit, size_limit) = row.retention_text();
         let (partitions, id) = (row.partitions.to_string(), row.id.to_string());
         let regions = if row.regions.is_empty() { "all".to_owned() } else { regions::describe(&row.regions) };
-        print_row([row.name.as_str(), &partitions, &time_limit, &size_limit, &id, &regions])?;
+        let home = row.home.as_ref().map_or_else(|| "-".to_owned(), HomeRow::summary);
+        print_row([row.name.as_str(), &partitions, &time_limit, &size_limit, &id, &home, &regions])?;
     }
     Ok(Exit::Ok)
 }
 
-async fn parse_update_args(args: Update) -> Outcome {
+async fn update(args: Update) -> Outcome {
     let client = args.target.any_region_client(args.timeout_args.timeout)?;
     let admin = client.admin();
     let current_stream = admin.get_stream_to(MANAGE_STREAMS_PERMISSION, &args.stream).await;
@@ -428,6 +455,10 @@ async fn parse_update_args(args: Update) -> Outcome {
     let mut dead_letters = None;
     if checks_erasure {
         dead_letters = Some(dead_letter_names(&admin, &args.stream).await);
+    }
+    if let Some(enabled) = args.automatic_failover {
+        Box::pin(admin.set_automatic_failover(&args.stream, enabled)).await?;
+        eprintln!("automatic failover of stream {} is {}", args.stream, if enabled { "on" } else { "off" });
     }
     // Pass the stream's version, so that the update fails instead of overwriting a concurrent change.
     let mut stream = admin.update_stream(&args.stream, settings, current_stream.version).await?;
@@ -480,6 +511,8 @@ pub fn shortens_retention(old_settings: &StreamSettings, new_settings: &StreamSe
 }
 
 fn apply_update(mut settings: StreamSettings, args: &Update) -> StreamSettings {
+    // An unset home is preserved, even if it has moved since the settings were read.
+    settings.home = None;
     settings.partitions = args.partitions.unwrap_or(settings.partitions);
     settings.min_regions = args.min_regions.unwrap_or(settings.min_regions);
     settings.deletion_protection = args.deletion_protection.or(settings.deletion_protection);
@@ -506,6 +539,7 @@ fn apply_update(mut settings: StreamSettings, args: &Update) -> StreamSettings {
 
 impl From<Stream> for StreamRow {
     fn from(stream: Stream) -> Self {
+        let home = HomeRow::from_stream(&stream);
         let name = stream.name.unwrap_or_default();
         let settings = stream.settings.unwrap_or_default();
         let has_retention = settings.retention_ms.is_some() || settings.retention_bytes.is_some();
@@ -515,6 +549,7 @@ impl From<Stream> for StreamRow {
             id: stream.id,
             regions: regions::states(&stream.regions),
             priority: priority_name(&settings),
+            home,
             partitions: settings.partitions,
             retention_ms: settings.retention_ms,
             retention_bytes: settings.retention_bytes,
@@ -573,6 +608,9 @@ fn print_stream(row: &StreamRow, as_json: bool) -> Outcome {
     let (time_limit, size_limit_text) = row.retention_text();
     output::print_line(format_args!("stream:      {} (id {}, tenant {})", row.name, row.id, row.tenant))?;
     output::print_line(format_args!("partitions:  {}", row.partitions))?;
+    for line in row.home.iter().flat_map(HomeRow::lines) {
+        output::print_line(line)?;
+    }
     if !row.regions.is_empty() {
         output::print_line(format_args!("regions:     {}", regions::describe(&row.regions)))?;
     }

@@ -65,11 +65,19 @@ pub async fn run(args: Args) -> Outcome {
     let is_user_created =
         |name: &str| name != TenantName::default().as_str() && name != TenantName::system().as_str();
     for tenant in tenants.iter().filter(|tenant| is_user_created(&tenant.name)) {
-        let name = tenant.name.as_str();
+        let (name, kafka) = (tenant.name.as_str(), tenant.kafka_defaults.unwrap_or_default());
         let block = ResourceBlock::new()
             .with_attribute("name", HclValue::text(name))
-            .with_optional("regions", region_list(active_regions(&tenant.regions)));
+            .with_optional("regions", region_list(active_regions(&tenant.regions)))
+            .with_optional("kafka_home_topics", true_or_unset(kafka.home_topics))
+            .with_optional("kafka_automatic_failover", true_or_unset(kafka.automatic_failover))
+            .with_optional("kafka_global_groups", true_or_unset(kafka.global_groups));
         document.add("meridian_tenant", name, name, block);
+    }
+    if tenants.iter().any(|tenant| !is_user_created(&tenant.name) && tenant.kafka_defaults.is_some()) {
+        eprintln!(
+            "meridian: skipped the Kafka defaults of the built-in tenant default; set them with `meridian tenant update`"
+        );
     }
     let is_single_region = admin.topology().await?.regions.len() == 1;
     let mut all_groups_exported = true;
@@ -161,6 +169,11 @@ fn to_terraform_limit(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(-1)
 }
 
+/// Returns the value of an attribute whose default is false.
+fn true_or_unset(value: bool) -> Option<HclValue> {
+    value.then_some(HclValue::Bool(true))
+}
+
 /// Returns the value of a `regions` attribute, which must not be empty.
 fn region_list(names: Vec<String>) -> Option<HclValue> {
     (!names.is_empty()).then(|| HclValue::List(names.into_iter().map(HclValue::Text).collect()))
@@ -180,7 +193,7 @@ async fn add_links(document: &mut HclDocument, admin: &Admin) -> Result<(), Fail
             .with_attribute("from", HclValue::text(from))
             .with_attribute("to", HclValue::text(to))
             .with_optional("max_bytes_per_second", limit.map(HclValue::Number))
-            .with_optional("compression", link.compression.then_some(HclValue::Bool(true)));
+            .with_optional("compression", true_or_unset(link.compression));
         document.add("meridian_link", &format!("{from}_to_{to}"), &format!("{from}/{to}"), block);
     }
     Ok(())
@@ -211,6 +224,7 @@ async fn add_streams(document: &mut HclDocument, tenant: &TenantName, admin: &Ad
             StreamPriority::High => Some("high"),
             StreamPriority::Normal | StreamPriority::Unspecified => None,
         };
+        let automatic_failover = settings.home.as_ref().is_some_and(|home| home.automatic_failover);
         let mut labels = settings.labels;
         // `terraform import` sets `labels` if the stream has any label. Write the attribute in that case, even if no
         // label remains after the settings are extracted.
@@ -242,6 +256,8 @@ async fn add_streams(document: &mut HclDocument, tenant: &TenantName, admin: &Ad
                 (settings.min_regions > 0).then_some(HclValue::Number(settings.min_regions.into())),
             )
             .with_optional("regions", settings.regions.and_then(|regions| region_list(regions.names)))
+            .with_optional("home_region", settings.home.map(|home| HclValue::Text(home.region)))
+            .with_optional("automatic_failover", true_or_unset(automatic_failover))
             .with_optional("priority", priority.map(HclValue::text))
             .with_optional(
                 "max_message_bytes",

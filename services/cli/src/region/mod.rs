@@ -1,4 +1,4 @@
-//! Implements `meridian region`, which lists, adds, changes and restores whole regions.
+//! Implements `meridian region`, which lists, adds, changes, fails over and restores whole regions.
 
 mod restore;
 
@@ -11,7 +11,7 @@ use meridian_node::config::NodeConfig;
 use meridian_sdk::v1::AddNodeRequest;
 use meridian_terminal::exit::{Exit, Failure, Outcome};
 use meridian_terminal::human;
-use meridian_topology::{region_add, region_list, region_remove};
+use meridian_topology::{region_add, region_failover, region_list, region_remove};
 
 /// Region commands.
 #[derive(Debug, Subcommand)]
@@ -24,6 +24,9 @@ pub enum Command {
     /// Remove a region or a witness. The region rejects publishes, and is removed once the other regions have its
     /// events, which remain readable there. Safe to repeat.
     Remove(region_remove::Remove),
+    /// Move the homes of all home streams from one region to another, and report the data at risk. Safe to repeat.
+    #[command(long_about = region_failover::HELP)]
+    Failover(region_failover::Args),
     /// Set a region's replication factor, for both its own shards and mirrored shards. Returns when the change is
     /// committed. Replica sets then change one node at a time; `shard list` shows the progress. Safe to repeat.
     #[command(visible_alias = "set-replication-factor")]
@@ -67,6 +70,7 @@ pub async fn run(command: Command) -> Outcome {
         Command::List(args) => return region_list::run(args).await,
         Command::Add(args) => return region_add::run(args, read_added_node_config).await,
         Command::Remove(args) => return region_remove::run(args).await,
+        Command::Failover(args) => return region_failover::run(args).await,
         Command::SetReplication(args) => args,
         Command::Restore(args) => return restore::run(args).await,
     };

@@ -6,6 +6,7 @@ mod backup;
 mod billing;
 mod clock;
 mod groups;
+mod homes;
 mod import;
 mod object_store;
 mod queues;

@@ -65,6 +65,11 @@ impl ClusterTarget {
         target.any_region_client(retry_timeout)
     }
 
+    /// See [`Target::preferred_region_client`].
+    pub fn preferred_region_client(&self, name: &str, retry_for: Duration) -> Result<Client, Failure> {
+        self.target().preferred_region_client(name, retry_for)
+    }
+
     /// Returns a client for the streams of `tenant`.
     pub fn tenant_client(&self, tenant: TenantName, retry_for: Duration) -> Result<Client, Failure> {
         let mut target = self.target();
@@ -254,6 +259,19 @@ impl Target {
             }
             _ => self.region_client(retry_for),
         }
+    }
+
+    /// Like `any_region_client`, but connects to region `name` if a cluster file lists it and `--region` is not given.
+    /// Use it when the other regions, including the default one, may be down.
+    pub fn preferred_region_client(&self, name: &str, retry_for: Duration) -> Result<Client, Failure> {
+        let settings = self.resolve_settings()?;
+        if let Destination::Cluster(file) = &settings.destination
+            && let Ok(region) = file.region(name)
+            && self.options.region.is_none()
+        {
+            return client(&settings, region.endpoints(), retry_for);
+        }
+        self.any_region_client(retry_for)
     }
 
     /// Returns a client for the region that `--region` or `--endpoint` selects. With only a cluster file, returns one

@@ -10,6 +10,7 @@ use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::socket::{MsgFlags, recv};
 
 use crate::exit::Failure;
+use crate::human;
 
 /// How long to wait for a piped answer on stdin. It is short because a script that pipes in an answer has it ready
 /// immediately.
@@ -28,6 +29,15 @@ pub fn confirm(question: &str) -> Result<(), Failure> {
     match read_result {
         Ok(_) if is_yes(&answer) => Ok(()),
         _ => Err(Failure::bad_input("cancelled because you did not answer \"yes\"; nothing was changed")),
+    }
+}
+
+/// Unless `assume_yes` is set, prompts a user at the terminal, or checks that a script has not piped in "no".
+pub fn confirm_unless(assume_yes: bool, question: &str) -> Result<(), Failure> {
+    match assume_yes {
+        true => Ok(()),
+        false if is_interactive() => confirm(&human::escape_control_chars(question)),
+        false => abort_on_piped_no(),
     }
 }
 

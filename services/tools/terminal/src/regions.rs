@@ -53,6 +53,18 @@ pub async fn note_unrestricted(admin: &Admin, kind: &str, name: &str) {
     }
 }
 
+/// Warns if homes could not fail over, because the catalog loses its majority with one of two regions.
+pub async fn warn_if_no_witness(admin: &Admin) {
+    let Ok(topology) = Box::pin(admin.topology()).await else { return };
+    let active_count = topology.regions.iter().filter(|row| row.state() == RegionState::Active).count();
+    if active_count == 2 && topology.witnesses.is_empty() {
+        eprintln!(
+            "meridian: warning: the cluster has two regions and no witness. While one region is down, the other may \
+             be unable to take over its homes, even by force. Add a witness with `meridian region add NAME --witness`"
+        );
+    }
+}
+
 /// Asks for confirmation if a change from `current` to `requested` makes any region erase its copy of `subject`.
 pub fn confirm_removal(
     subject: &str,

@@ -1,7 +1,8 @@
-//! The commands that add and remove regions and control the links between them.
+//! The commands that add, remove and fail over regions and control the links between them.
 
 pub mod link;
 pub mod region_add;
+pub mod region_failover;
 pub mod region_list;
 pub mod region_remove;
 pub mod shard_count;

@@ -67,7 +67,7 @@ pub async fn run(args: Remove) -> Outcome {
     if !args.cancel {
         let question =
             format!("Permanently remove region {name}, with its nodes and its regional groups and queues?");
-        confirm(&args, &question)?;
+        prompt::confirm_unless(args.yes, &question)?;
     }
     let mut removal = remove_region(&client.admin(), request).await?;
     if !args.cancel && !args.no_wait && !removal.removed {
@@ -105,14 +105,6 @@ async fn connect_outside_region(args: &Remove) -> Result<Client, Failure> {
             args.target.other_region_client(&other.name, endpoints, args.timeout)
         }
         None => Ok(client),
-    }
-}
-
-fn confirm(args: &Remove, question: &str) -> Result<(), Failure> {
-    match args.yes {
-        true => Ok(()),
-        false if prompt::is_interactive() => prompt::confirm(&human::escape_control_chars(question)),
-        false => prompt::abort_on_piped_no(),
     }
 }
 
@@ -155,7 +147,8 @@ async fn force(args: &Remove, client: &Client, request: v1::RemoveRegionRequest)
                     "region {name} was not removed, because events may be lost; to accept that, add --yes"
                 )));
             }
-            confirm(args, &format!("Permanently remove region {name}, and lose what only it stores?"))?;
+            let question = format!("Permanently remove region {name}, and lose what only it stores?");
+            prompt::confirm_unless(args.yes, &question)?;
             removal = remove_region(&client.admin(), request).await?;
             let losses = removal.losses.as_ref().filter(|losses| losses.events != preview.events);
             if let Some(losses) = losses.filter(|_| !args.json) {

@@ -4,6 +4,7 @@ pub mod api_key;
 pub mod auth;
 pub mod grant;
 mod home_tenant;
+mod kafka_defaults;
 pub mod service_account;
 pub mod tenant;
 

@@ -1,10 +1,13 @@
-//! Implements `meridian tenant`, which creates, lists, restricts and deletes tenants.
+//! Implements `meridian tenant`, which creates, lists, updates and deletes tenants.
 
 use clap::{Args, Subcommand};
+use meridian_sdk::v1::Tenant;
 use meridian_terminal::exit::{Exit, Outcome};
 use meridian_terminal::{output, regions};
 use meridian_types::RegionName;
+use serde_json::json;
 
+use super::kafka_defaults::{self, KafkaDefaultsArgs};
 use super::{ConnectionArgs, DeleteArgs, List, home_tenant, report_deletion};
 
 /// Tenant commands.
@@ -12,7 +15,8 @@ use super::{ConnectionArgs, DeleteArgs, List, home_tenant, report_deletion};
 pub enum Command {
     /// Create a tenant. Succeeds if the tenant already exists.
     Create(Create),
-    /// Change the regions that store a tenant's data. A tenant can first be restricted only while it has no streams.
+    /// Change the regions that store a tenant's data, or its defaults for Kafka clients. Settings that you omit are
+    /// unchanged. A tenant can first be restricted to regions only while it has no streams.
     Update(Update),
     /// List the tenants in which you have any permission.
     List(List),
@@ -37,16 +41,19 @@ pub struct Create {
 
 /// Arguments for `tenant update`.
 #[derive(Debug, Args)]
+#[command(group(clap::ArgGroup::new("change").required(true).multiple(true)))]
 pub struct Update {
     #[command(flatten)]
     tenant: TenantArgs,
     /// Store the tenant's data only in these regions. A region that is no longer listed erases its copy, and cannot be
     /// added again.
-    #[arg(long, value_name = "REGIONS", value_delimiter = ',', required_unless_present = "all_regions")]
+    #[arg(long, value_name = "REGIONS", value_delimiter = ',', group = "change")]
     regions: Vec<RegionName>,
     /// Lift the restriction. Streams that have their own regions keep them.
-    #[arg(long, conflicts_with = "regions")]
+    #[arg(long, conflicts_with = "regions", group = "change")]
     all_regions: bool,
+    #[command(flatten)]
+    kafka: KafkaDefaultsArgs,
     /// Wait until the removed regions have erased the tenant's group state and the streams that share its shards.
     #[arg(long)]
     wait: bool,
@@ -70,6 +77,9 @@ fn to_strings(regions: &[RegionName]) -> Vec<String> {
 
 async fn update(args: Update) -> Outcome {
     let (name, admin) = (&args.tenant.name, args.tenant.connection.admin()?);
+    if args.regions.is_empty() && !args.all_regions {
+        return Box::pin(args.kafka.update(&admin, name)).await.map(|()| Exit::Ok);
+    }
     let requested = if args.all_regions { Vec::new() } else { to_strings(&args.regions) };
     let current = admin.tenant_regions(name).await?;
     // A tenant that is restricted for the first time has no data to erase.
@@ -79,6 +89,7 @@ async fn update(args: Update) -> Outcome {
         &requested,
         args.yes || current.is_empty(),
     )?;
+    Box::pin(args.kafka.update(&admin, name)).await?;
     admin.set_tenant_regions(name, &requested).await?;
     if args.wait {
         regions::wait_until_erased(|| admin.tenant_regions(name)).await?;
@@ -88,6 +99,33 @@ async fn update(args: Update) -> Outcome {
         states => eprintln!("tenant {name} is restricted to {}", regions::describe(&states)),
     }
     Ok(Exit::Ok)
+}
+
+fn tenant_to_json(tenant: &Tenant) -> serde_json::Value {
+    let mut row = json!({ "name": tenant.name });
+    if !tenant.regions.is_empty() {
+        row["regions"] = json!(regions::states(&tenant.regions));
+    }
+    if let Some(defaults) = tenant.kafka_defaults {
+        row["kafka_defaults"] = json!({
+            "home_topics": defaults.home_topics,
+            "automatic_failover": defaults.automatic_failover,
+            "global_groups": defaults.global_groups,
+        });
+    }
+    row
+}
+
+/// Formats a tenant as tab-separated columns. Trailing columns that have their default value are omitted.
+fn tenant_to_text(tenant: &Tenant) -> String {
+    let (name, is_restricted) = (&tenant.name, !tenant.regions.is_empty());
+    let regions =
+        if is_restricted { regions::describe(&regions::states(&tenant.regions)) } else { "all".to_owned() };
+    match tenant.kafka_defaults {
+        Some(defaults) => format!("{name}\t{regions}\tKafka: {}", kafka_defaults::describe(defaults)),
+        None if is_restricted => format!("{name}\t{regions}"),
+        None => name.clone(),
+    }
 }
 
 pub async fn run(command: Command) -> Outcome {
@@ -128,16 +166,9 @@ pub async fn run(command: Command) -> Outcome {
         Command::Home(command) => return home_tenant::run(command).await,
         Command::List(List { json, connection }) => {
             for tenant in connection.admin()?.list_tenants().await? {
-                let (name, states) = (tenant.name, regions::states(&tenant.regions));
-                match (json, states.is_empty()) {
-                    (true, true) => output::print_json(&serde_json::json!({ "name": name }))?,
-                    (true, false) => {
-                        output::print_json(&serde_json::json!({ "name": name, "regions": states }))?
-                    }
-                    (false, true) => output::print_line(name)?,
-                    (false, false) => {
-                        output::print_line(format_args!("{name}\t{}", regions::describe(&states)))?
-                    }
+                match json {
+                    true => output::print_json(&tenant_to_json(&tenant))?,
+                    false => output::print_line(tenant_to_text(&tenant))?,
                 }
             }
         }

@@ -1,0 +1,234 @@
+//! Implements `meridian stream move`, and the options and output of the other stream commands for home streams.
+
+use std::time::Duration;
+
+use clap::Args;
+use meridian_connect::target::Target;
+use meridian_sdk::v1::home_segment::Kind;
+use meridian_sdk::v1::{HomeSegment, HomeSettings, Stream};
+use meridian_terminal::exit::Failure;
+use meridian_terminal::{human, prompt, suggest, timestamp};
+use meridian_types::RegionName;
+use serde::Serialize;
+
+/// The options of `stream create` that make a home stream.
+#[derive(Debug, Args)]
+pub struct HomeArgs {
+    /// Create a home stream, which only this region writes. Other regions forward publishes to it, and every region has
+    /// the same order and Kafka offsets. The home can be moved later, but a stream cannot gain or lose a home.
+    #[arg(long, value_name = "REGION")]
+    home: Option<RegionName>,
+    /// Force the home to another region when a majority of the regions and witnesses no longer reach it. Requires at
+    /// least three regions or witnesses.
+    #[arg(long, requires = "home")]
+    automatic_failover: bool,
+}
+
+impl HomeArgs {
+    pub fn settings(&self) -> Option<HomeSettings> {
+        let region = self.home.as_ref()?.to_string();
+        Some(HomeSettings { region, automatic_failover: self.automatic_failover })
+    }
+}
+
+/// Arguments for `stream move`.
+#[derive(Debug, Args)]
+pub struct MoveArgs {
+    /// Name of the home stream.
+    stream: String,
+    /// The new home region.
+    #[arg(long, value_name = "REGION")]
+    to: RegionName,
+    /// Do not wait for the current home, for example because it is down. Events that the new home does not have are
+    /// appended when they arrive, with the header `meridian-late`.
+    #[arg(long)]
+    force: bool,
+    /// Skip the confirmation prompt of --force. Without a terminal, the command proceeds unless standard input is "no".
+    #[arg(long, short)]
+    yes: bool,
+    /// Print JSON.
+    #[arg(long)]
+    pub json: bool,
+    /// Fail if no node responds within this time. The move itself may take longer.
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    target: Target,
+}
+
+/// Moves a stream's home, and returns the stream.
+pub async fn move_home(args: &MoveArgs) -> Result<Stream, Failure> {
+    let (name, to) = (&args.stream, args.to.as_str());
+    let admin = args.target.preferred_region_client(to, args.timeout)?.admin();
+    if args.force {
+        let question = format!(
+            "force the home of stream {name} to region {to}? Events that {to} does not have yet will be appended later."
+        );
+        prompt::confirm_unless(args.yes, &question)?;
+    }
+    let result = Box::pin(admin.move_home(name, to, args.force)).await;
+    let response = suggest::with_stream_suggestions(&admin, name, result).await?;
+    match (args.json, response.changed) {
+        (true, _) => {}
+        (false, true) => eprintln!("moved the home of stream {name} to region {to}"),
+        (false, false) => eprintln!("the home of stream {name} is already region {to}"),
+    }
+    Ok(response.stream.unwrap_or_default())
+}
+
+/// A stream's home as shown in text and JSON output.
+#[derive(Debug, Serialize)]
+pub struct HomeRow {
+    region: String,
+    automatic_failover: bool,
+    term: u32,
+    moving_to: Option<String>,
+    /// The latest finished segments, oldest first.
+    segments: Vec<SegmentRow>,
+}
+
+#[derive(Debug, Serialize)]
+struct SegmentRow {
+    region: String,
+    /// One of `planned`, `forced` and `late`.
+    kind: &'static str,
+    /// Includes transaction markers.
+    events: u64,
+    ended_at_ms: u64,
+    #[serde(skip)]
+    explanation: &'static str,
+}
+
+impl From<&HomeSegment> for SegmentRow {
+    fn from(segment: &HomeSegment) -> Self {
+        let (kind, explanation) = match segment.kind() {
+            Kind::Planned => ("planned", "until a planned move"),
+            Kind::Forced => ("forced", "until a forced move"),
+            Kind::Late => ("late", "appended late"),
+            Kind::Unspecified => ("unknown", "ended"),
+        };
+        let (region, events, ended_at_ms) = (segment.region.clone(), segment.events, segment.ended_at_ms);
+        Self { region, kind, events, ended_at_ms, explanation }
+    }
+}
+
+impl HomeRow {
+    /// Returns `None` unless `stream` is a home stream.
+    pub fn from_stream(stream: &Stream) -> Option<Self> {
+        let (settings, status) = (stream.settings.as_ref()?.home.as_ref()?, stream.home.as_ref()?);
+        Some(Self {
+            region: settings.region.clone(),
+            automatic_failover: settings.automatic_failover,
+            term: status.term,
+            moving_to: Some(status.moving_to.clone()).filter(|region| !region.is_empty()),
+            segments: status.segments.iter().map(SegmentRow::from).collect(),
+        })
+    }
+
+    /// Returns a warning if `stream create` found an existing stream whose home settings are not the requested ones.
+    pub fn mismatch_warning(&self, name: &str, requested: &HomeSettings) -> Option<String> {
+        let mut remedies = Vec::new();
+        if self.region != requested.region {
+            remedies.push(format!("`meridian stream move {name} --to {}`", requested.region));
+        }
+        if self.automatic_failover != requested.automatic_failover {
+            let enabled = requested.automatic_failover;
+            remedies.push(format!("`meridian stream update {name} --automatic-failover={enabled}`"));
+        }
+        (!remedies.is_empty()).then(|| {
+            format!(
+                "stream {name} keeps its current home settings; to change them, run {}",
+                remedies.join(" and ")
+            )
+        })
+    }
+
+    /// Formats the home for `stream list`, such as `us` or `us->eu`.
+    pub fn summary(&self) -> String {
+        match self.destination() {
+            Some(destination) => format!("{}->{destination}", self.region),
+            None => self.region.clone(),
+        }
+    }
+
+    /// Returns the destination of a pending move. A move to the current home only appends late events.
+    fn destination(&self) -> Option<&str> {
+        self.moving_to.as_deref().filter(|region| *region != self.region)
+    }
+
+    /// Formats the home for `stream get`.
+    pub fn lines(&self) -> Vec<String> {
+        let activity = match self.destination() {
+            Some(destination) => format!(", moving to {destination}"),
+            None if self.moving_to.is_some() => ", appending late events".to_owned(),
+            None => String::new(),
+        };
+        let mut lines = vec![
+            format!("home:        {} (term {}{activity})", self.region, self.term),
+            format!("failover:    {}", if self.automatic_failover { "automatic" } else { "manual" }),
+        ];
+        lines.extend(self.segments.iter().map(|segment| {
+            let (events, time) = (human::events(segment.events), timestamp::format_utc(segment.ended_at_ms));
+            format!("segment:     {events} from {}, {} at {time}", segment.region, segment.explanation)
+        }));
+        lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use meridian_sdk::v1::{HomeStatus, StreamSettings};
+    use serde_json::json;
+
+    use super::*;
+
+    fn home_in(region: &str, automatic_failover: bool) -> HomeSettings {
+        HomeSettings { region: region.to_owned(), automatic_failover }
+    }
+
+    fn row(moving_to: &str) -> HomeRow {
+        let segment = |kind: Kind, events| HomeSegment {
+            region: "us".into(),
+            kind: kind.into(),
+            events,
+            ended_at_ms: 0,
+        };
+        let segments = vec![segment(Kind::Forced, 1200), segment(Kind::Late, 1)];
+        let stream = Stream {
+            settings: Some(StreamSettings { home: Some(home_in("eu", true)), ..StreamSettings::default() }),
+            home: Some(HomeStatus { term: 3, moving_to: moving_to.to_owned(), segments }),
+            ..Stream::default()
+        };
+        HomeRow::from_stream(&stream).unwrap()
+    }
+
+    #[test]
+    fn shows_term_pending_move_and_segments() {
+        let time = timestamp::format_utc(0);
+        let expected = [
+            "home:        eu (term 3, moving to ap)".to_owned(),
+            "failover:    automatic".to_owned(),
+            format!("segment:     1,200 events from us, until a forced move at {time}"),
+            format!("segment:     1 event from us, appended late at {time}"),
+        ];
+        assert_eq!(row("ap").lines(), expected);
+        assert_eq!(row("eu").lines()[0], "home:        eu (term 3, appending late events)");
+        assert_eq!(["ap", "eu", ""].map(|moving_to| row(moving_to).summary()), ["eu->ap", "eu", "eu"]);
+        let json = serde_json::to_value(row("")).unwrap();
+        assert_eq!(
+            json["segments"][1],
+            json!({ "region": "us", "kind": "late", "events": 1, "ended_at_ms": 0 })
+        );
+        assert!(json["moving_to"].is_null() && HomeRow::from_stream(&Stream::default()).is_none());
+    }
+
+    #[test]
+    fn warns_if_existing_stream_has_other_home_settings() {
+        assert_eq!(row("").mismatch_warning("s", &home_in("eu", true)), None);
+        let warning = row("").mismatch_warning("s", &home_in("us", false)).unwrap();
+        assert!(
+            warning.contains("move s --to us") && warning.contains("--automatic-failover=false"),
+            "{warning}"
+        );
+    }
+}

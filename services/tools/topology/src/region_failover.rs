@@ -1,0 +1,318 @@
+//! Implements `meridian region failover`, which moves all homes of one region to another.
+
+use std::time::Duration;
+
+use meridian_connect::target::ClusterTarget;
+use meridian_sdk::{Admin, v1};
+use meridian_terminal::exit::{Exit, Failure, Outcome};
+use meridian_terminal::output::Page;
+use meridian_terminal::table::Column::Text;
+use meridian_terminal::table::append_table;
+use meridian_terminal::{human, output, prompt};
+use meridian_types::RegionName;
+use serde_json::json;
+
+/// The estimate of the data at risk must not delay a failover for longer than this.
+const ESTIMATE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of moved streams in the table. It also has all listed streams that cannot be moved.
+const MAX_TABLE_MOVES: usize = 50;
+
+pub const HELP: &str = "\
+Move the homes of all home streams, in all tenants, from one region to another. To fail back, swap the regions. Safe to \
+repeat.
+
+If the region is reachable, the moves are planned: publishers pause briefly, and no event is at risk. Otherwise they are \
+forced: events that the new home does not have are appended when the old home returns, with the header `meridian-late`. \
+A failover needs a majority of the catalog's voters, so a cluster with two regions needs a witness.
+
+Global consumer groups follow their consumers by themselves. Regional groups and streams without a home do not move. The \
+exit code is 3 if any stream cannot be moved.";
+
+/// Arguments for `region failover`.
+#[derive(Debug, clap::Args)]
+pub struct Args {
+    /// The region whose homes are moved.
+    #[arg(value_name = "REGION")]
+    from: RegionName,
+    /// The new home region.
+    #[arg(long, value_name = "REGION")]
+    to: RegionName,
+    /// Force the moves even if the old home is reachable.
+    #[arg(long)]
+    force: bool,
+    /// Only report the streams that would be moved, and the data at risk.
+    #[arg(long)]
+    dry_run: bool,
+    /// Skip the confirmation prompt. Without a terminal, the command proceeds unless standard input is "no".
+    #[arg(long, short)]
+    yes: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    /// How long to wait for a node to respond. The failover itself may take longer.
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = human::parse_duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    target: ClusterTarget,
+}
+
+/// An estimate of the old home's events that the new home does not have. It covers all streams, because replication
+/// lag is measured per link.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct DataAtRisk {
+    events: u64,
+    /// False if the old home is unreachable, or if some shards have not reported.
+    is_complete: bool,
+    /// Age of the old home's last status report.
+    report_age_ms: Option<u64>,
+}
+
+impl DataAtRisk {
+    /// Returns `None` if neither region has reported a figure.
+    fn from_overview(overview: &v1::GetWorldResponse, from: &str, to: &str) -> Option<Self> {
+        let region = overview.regions.iter().find(|region| region.name == from)?;
+        let link = overview.links.iter().find(|link| link.origin == from && link.region == to);
+        let link = link.and_then(|link| link.link.as_ref());
+        let is_backlog_known = link.is_some_and(|link| link.known == Some(true));
+        let backlog = link.and_then(|link| link.backlog.as_ref()).map(|backlog| backlog.events);
+        let backlog = backlog.filter(|events| is_backlog_known || *events > 0);
+        let unmirrored =
+            region.at_risk.as_ref().filter(|at_risk| at_risk.unknown_shards == 0 || at_risk.events > 0);
+        Some(Self {
+            events: backlog.max(unmirrored.map(|at_risk| at_risk.events))?,
+            is_complete: is_backlog_known && region.unreachable.is_empty(),
+            report_age_ms: region.age_ms,
+        })
+    }
+}
+
+/// The result of a failover or of a dry run.
+struct Report {
+    request: v1::FailOverRegionRequest,
+    response: v1::FailOverRegionResponse,
+    /// The estimate from before the moves. `None` if it is unknown.
+    at_risk: Option<DataAtRisk>,
+}
+
+pub async fn run(args: Args) -> Outcome {
+    let admin = args.target.preferred_region_client(args.to.as_str(), args.timeout)?.admin();
+    if !args.dry_run && !args.yes {
+        if prompt::is_interactive() {
+            let preview = Box::pin(fail_over(&admin, &args, true)).await?;
+            if preview.response.moved_count > 0 {
+                eprint!("{}", preview.page().print_text());
+                prompt::confirm(&format!("Fail over region {} to {}?", args.from, args.to))?;
+            }
+        } else {
+            prompt::abort_on_piped_no()?;
+        }
+    }
+    let report = Box::pin(fail_over(&admin, &args, args.dry_run)).await?;
+    if args.json {
+        output::print_json(&report.to_json())?;
+    } else {
+        output::print_text(report.page().print_text())?;
+    }
+    report.outcome()
+}
+
+async fn fail_over(admin: &Admin, args: &Args, dry_run: bool) -> Result<Report, Failure> {
+    let (from, to) = (args.from.to_string(), args.to.to_string());
+    let overview = tokio::time::timeout(ESTIMATE_TIMEOUT, Box::pin(admin.world(Duration::ZERO))).await;
+    let overview = overview.ok().and_then(Result::ok);
+    let at_risk = overview.and_then(|overview| DataAtRisk::from_overview(&overview, &from, &to));
+    let request = v1::FailOverRegionRequest { from, to, force: args.force, dry_run };
+    let response = Box::pin(admin.fail_over_region(request.clone())).await?;
+    Ok(Report { request, response, at_risk })
+}
+
+impl Report {
+    fn page(&self) -> Page {
+        let v1::FailOverRegionRequest { from, to, dry_run, .. } = &self.request;
+        let (response, mut page) = (&self.response, Page::default());
+        let stream_count = response.moved_count + response.failed_count;
+        if stream_count == 0 {
+            page.print_line(format_args!(
+                "Region {from} is not the home of any stream, so there is nothing to move."
+            ));
+        } else {
+            let verb = if *dry_run { "would move" } else { "moved" };
+            page.print_line(format_args!(
+                "{} failover from {from} to {to}: {verb} {} of {}.",
+                if response.forced { "Forced" } else { "Planned" },
+                human::format_count(response.moved_count),
+                human::pluralise(stream_count, "home stream")
+            ));
+            self.append_streams(&mut page, verb);
+            page.print_line(self.describe_risk());
+        }
+        page.print_line(format_args!(
+            "Global consumer groups follow their consumers to {to} within seconds. Regional groups do not move."
+        ));
+        page
+    }
+
+    fn append_streams(&self, page: &mut Page, verb: &str) {
+        let v1::FailOverRegionResponse { moves, moved_count, failed_count, .. } = &self.response;
+        // The server lists the failed streams first.
+        let row_limit = moves.iter().filter(|entry| !entry.error.is_empty()).count() + MAX_TABLE_MOVES;
+        let rows = moves.iter().take(row_limit).map(|entry| {
+            let name = entry.stream.clone().unwrap_or_default();
+            let result = match entry.error.as_str() {
+                "" => verb.to_owned(),
+                error => format!("cannot be moved: {error}"),
+            };
+            vec![format!("{}/{}", name.tenant, name.stream), result]
+        });
+        append_table(page, &[Text("stream"), Text("result")], rows);
+        let hidden_count = (moved_count + failed_count).saturating_sub(moves.len().min(row_limit) as u64);
+        if hidden_count > 0 {
+            page.print_line(format_args!(
+                "and {}; --json lists up to 1,000",
+                human::pluralise(hidden_count, "more stream")
+            ));
+        }
+    }
+
+    fn describe_risk(&self) -> String {
+        let v1::FailOverRegionRequest { from, to, .. } = &self.request;
+        if !self.response.forced {
+            return format!("Data at risk: none, because a planned move waits until {to} has every event.");
+        }
+        let estimate = match self.at_risk {
+            None => format!("unknown, because the replication lag from {from} to {to} is not available."),
+            Some(DataAtRisk { events, is_complete: true, .. }) => {
+                format!(
+                    "about {}, the replication lag of all streams from {from} to {to}.",
+                    human::events(events)
+                )
+            }
+            Some(DataAtRisk { events, report_age_ms, .. }) => {
+                let age = report_age_ms.map(|millis| human::format_duration(Duration::from_millis(millis)));
+                format!(
+                    "not known exactly. The last known replication lag of all streams from {from} to {to} is {}, \
+                     and {from} may have accepted more{}.",
+                    human::events(events),
+                    age.map(|age| format!(" since its last report, {age} ago")).unwrap_or_default()
+                )
+            }
+        };
+        format!(
+            "Data at risk: {estimate}\nEvents that {to} does not have are appended when they arrive, with the header \
+             `meridian-late: {from}`. They are lost if they exist only in {from} and it never returns."
+        )
+    }
+
+    fn to_json(&self) -> serde_json::Value {
+        let move_to_json = |entry: &v1::HomeMove| {
+            let name = entry.stream.clone().unwrap_or_default();
+            let error = (!entry.error.is_empty()).then_some(&entry.error);
+            json!({ "tenant": name.tenant, "stream": name.stream, "error": error })
+        };
+        let no_risk = DataAtRisk { events: 0, is_complete: true, report_age_ms: None };
+        let at_risk = if self.response.forced { self.at_risk } else { Some(no_risk) };
+        json!({
+            "from": self.request.from,
+            "to": self.request.to,
+            "dry_run": self.request.dry_run,
+            "forced": self.response.forced,
+            "moved": self.response.moved_count,
+            "failed": self.response.failed_count,
+            "streams": self.response.moves.iter().map(move_to_json).collect::<Vec<_>>(),
+            "at_risk": {
+                "estimated_events": at_risk.map(|at_risk| at_risk.events),
+                "complete": at_risk.is_some_and(|at_risk| at_risk.is_complete),
+                "report_age_ms": at_risk.and_then(|at_risk| at_risk.report_age_ms),
+            },
+        })
+    }
+
+    fn outcome(&self) -> Outcome {
+        if self.response.failed_count == 0 {
+            return Ok(Exit::Ok);
+        }
+        let message = format!(
+            "cannot move {} from region {} to {}; fix the reported causes and run the command again, or choose \
+             another region",
+            human::pluralise(self.response.failed_count, "home stream"),
+            self.request.from,
+            self.request.to
+        );
+        Err(Failure { exit_code: Exit::Rejected, message })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Builds the report of a failover that moved `orders`, but not `carts`.
+    fn report(forced: bool, at_risk: Option<DataAtRisk>) -> Report {
+        let entry = |stream: &str, error: &str| v1::HomeMove {
+            stream: Some(v1::StreamRef { tenant: "shop".into(), stream: stream.into() }),
+            error: error.into(),
+        };
+        let moves = vec![entry("carts", "not stored in eu"), entry("orders", "")];
+        Report {
+            request: v1::FailOverRegionRequest { from: "us".into(), to: "eu".into(), ..Default::default() },
+            response: v1::FailOverRegionResponse {
+                forced,
+                moved_count: 1,
+                failed_count: 1,
+                moves,
+                changed: true,
+            },
+            at_risk,
+        }
+    }
+
+    #[test]
+    fn lists_the_streams_and_fails_if_one_stays() {
+        let report = report(false, None);
+        let expected = "\
+Planned failover from us to eu: moved 1 of 2 home streams.
+STREAM       RESULT
+shop/carts   cannot be moved: not stored in eu
+shop/orders  moved
+Data at risk: none, because a planned move waits until eu has every event.
+Global consumer groups follow their consumers to eu within seconds. Regional groups do not move.
+";
+        assert_eq!(report.page().print_text(), expected);
+        assert_eq!(report.outcome().unwrap_err().exit_code, Exit::Rejected);
+        let json = report.to_json();
+        assert_eq!(json["streams"][1], json!({ "tenant": "shop", "stream": "orders", "error": null }));
+        assert_eq!(json["at_risk"]["estimated_events"], 0);
+    }
+
+    #[test]
+    fn forced_failover_reports_only_the_risk_that_is_known() {
+        let forced_report = |events: u64, known: bool, unreachable: &str| {
+            let backlog = Some(v1::Backlog { events, ..Default::default() });
+            let link = Some(v1::Link { backlog, known: Some(known), ..Default::default() });
+            let region =
+                v1::WorldRegion { name: "us".into(), unreachable: unreachable.into(), ..Default::default() };
+            let overview = v1::GetWorldResponse {
+                regions: vec![region],
+                links: vec![v1::WorldLink {
+                    origin: "us".into(),
+                    region: "eu".into(),
+                    link,
+                    ..Default::default()
+                }],
+                ..Default::default()
+            };
+            report(true, DataAtRisk::from_overview(&overview, "us", "eu"))
+        };
+        for (events, known, unreachable, expected) in [
+            (7, true, "", "Data at risk: about 7 events"),
+            (0, true, "timed out", "Data at risk: not known exactly"),
+            (7, false, "", "Data at risk: not known exactly"),
+            (0, false, "timed out", "Data at risk: unknown"),
+        ] {
+            let text = forced_report(events, known, unreachable).describe_risk();
+            assert!(text.starts_with(expected), "{text}");
+        }
+        let unknown = json!({ "estimated_events": null, "complete": false, "report_age_ms": null });
+        assert_eq!(forced_report(0, false, "timed out").to_json()["at_risk"], unknown);
+    }
+}

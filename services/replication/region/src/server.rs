@@ -4,10 +4,9 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use futures::Stream;
-use meridian_batch::{BatchView, Producer, Sequence};
 use meridian_mirror::DurableMark;
-use meridian_shard::{Publish, PublishError, PublishRejection, RequestId, ShardHost, ShardTotals};
-use meridian_types::{LeaderEpoch, NodeId, Partition, RegionName, Seq, ShardId, ShardNo, StreamId, TenantId};
+use meridian_shard::{Publish, PublishError, PublishRejection, ShardHost, ShardTotals};
+use meridian_types::{LeaderEpoch, NodeId, RegionName, Seq, ShardId, ShardNo};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::sync::mpsc;
 use tokio::time::Instant;

@@ -11,9 +11,8 @@ use meridian_types::RegionId;
 use meridian_types::home::Move;
 use tokio::time::Instant;
 
-use super::mover::{MAX_CONCURRENT_MOVES, leads_region};
+use super::mover::{MAX_CONCURRENT_MOVES, leads_region, move_and_wait};
 use super::probes::{is_reachable, reaches};
-use super::requests::move_and_wait;
 use crate::admin::Admin;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);

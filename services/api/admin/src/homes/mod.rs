@@ -6,5 +6,4 @@
 pub mod automatic_failover;
 pub(crate) mod cut;
 pub mod mover;
-mod probes;
-pub(crate) mod requests;
+pub(crate) mod probes;

@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use meridian_metadata::catalog::{Catalog, Change, HomeChange, Outcome, StreamRow, possible_homes};
+use meridian_metadata::catalog::{
+    Catalog, Change, HomeChange, Outcome, StreamRow, possible_homes, require_home,
+};
 use meridian_types::home::{Move, StreamHome};
 use meridian_types::{Cursor, RegionId, StreamId};
-use meridian_wire::{ApiError, v1};
+use meridian_wire::{ApiError, Reason, v1};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -16,8 +18,10 @@ use super::cut::{choose_ends, find_cut, stored_extents};
 use crate::admin::Admin;
 
 /// A move that has not finished after this time is cancelled, so that the old home can continue.
-pub(super) const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
-pub(super) const MAX_CONCURRENT_MOVES: usize = 32;
+const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long after [`MOVE_TIMEOUT`] a request still waits for the move to be cancelled.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
+pub(crate) const MAX_CONCURRENT_MOVES: usize = 32;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Number of streams that are checked for late events per [`POLL_INTERVAL`].
@@ -31,7 +35,7 @@ pub(super) fn leads_region(admin: &Admin) -> bool {
 ///
 /// # Errors
 /// The catalog rejects the move or is unavailable.
-pub(super) async fn begin_move(
+async fn begin_move(
     admin: &Admin,
     stream: StreamId,
     requested: Move,
@@ -40,6 +44,46 @@ pub(super) async fn begin_move(
     let (region, forced) = (requested.to.0.into(), requested.is_forced);
     let begin = HomeChange::BeginMove(v1::CatalogBeginMove { stream_id: stream.0, region, forced, revision });
     Ok(admin.gateway().propose_change(Change::home(begin)).await? == Outcome::HomesChanged(true))
+}
+
+/// Explains that the failure of one of two regions also stops the catalog.
+pub(crate) fn explain_catalog_error(error: ApiError) -> ApiError {
+    if error.reason != Reason::CatalogUnavailable {
+        return error;
+    }
+    let message = "cannot move a home: the catalog has no reachable leader. A move needs a majority of the catalog's voters, \
+         so a cluster with two regions needs a witness to fail over. Restart the failed region, or wait for the election and try again";
+    ApiError { message: message.to_owned(), ..error }
+}
+
+/// Moves a home, and waits until this node knows the outcome.
+///
+/// # Errors
+/// The catalog rejects the move or is unavailable, or the move was cancelled or replaced.
+pub(crate) async fn move_and_wait(
+    admin: &Admin,
+    stream: &StreamRow,
+    requested: Move,
+    revision: Option<u64>,
+) -> Result<(), ApiError> {
+    begin_move(admin, stream.id, requested, revision).await.map_err(explain_catalog_error)?;
+    let has_ended = |_: &u64| {
+        admin.catalog().state().homes().get(stream.id).is_none_or(|home| home.pending_move.is_none())
+    };
+    let mut applied = admin.catalog().watch_applied();
+    let _ = tokio::time::timeout(MOVE_TIMEOUT + CANCEL_TIMEOUT, applied.wait_for(has_ended)).await;
+    let catalog = admin.catalog().state();
+    let (_, home) = require_home(&catalog, stream.id)?;
+    if home.origin.region == requested.to {
+        return Ok(());
+    }
+    let message = format!(
+        "the move of the home of stream {} did not finish, so its home is region {}. The new home must be running, and \
+         unless the move is forced, it must have mirrored all events of the old home; check `meridian lag`",
+        stream.name,
+        catalog.origin_name(home.origin)
+    );
+    Err(ApiError::new(Reason::DeadlineExceeded, message))
 }
 
 /// What this region must do for a stream.

@@ -32,6 +32,6 @@ pub(super) async fn reaches(admin: &Admin, observer: RegionId, region: RegionId)
 }
 
 /// Returns whether this node reaches a majority of the nodes of `region`.
-pub(super) async fn is_reachable(admin: &Admin, region: RegionId) -> bool {
+pub(crate) async fn is_reachable(admin: &Admin, region: RegionId) -> bool {
     reaches(admin, admin.host().local_origin().region, region).await != Some(false)
 }

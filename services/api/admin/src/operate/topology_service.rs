@@ -4,11 +4,11 @@ use meridian_wire::v1;
 use tonic::{Request, Response, Status};
 
 use super::add_region::add_region;
+use super::home_moves::{fail_over_region, move_home};
 use super::joining::list_regions;
 use super::remove_region::{get_region_removal, remove_region};
 use super::shard_count::set_shard_count;
 use crate::admin::Admin;
-use crate::homes::requests::{fail_over_region, move_home};
 
 /// Implements TopologyService.
 pub struct TopologyApi(pub Admin);

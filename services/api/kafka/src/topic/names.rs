@@ -327,6 +327,8 @@ mod tests {
             ],
             partition_leaders: vec![None; 4],
             topic_rules: crate::TopicRules::default(),
+            home: None,
+            is_home_region: false,
         })
     }
 

@@ -1,63 +1,19 @@
 //! Implements `MoveHome` and `FailOverRegion`.
 
-use std::time::Duration;
-
 use futures::StreamExt as _;
 use meridian_metadata::catalog::{
-    Catalog, Change, HomeChange, Outcome, RegionRow, StreamRow, check_home_region, require_home,
+    Catalog, Change, HomeChange, Outcome, RegionRow, check_home_region, require_home,
 };
 use meridian_types::home::Move;
 use meridian_types::listed;
 use meridian_wire::{ApiError, Reason, v1};
 
-use super::mover::{MAX_CONCURRENT_MOVES, MOVE_TIMEOUT, begin_move};
-use super::probes::is_reachable;
 use crate::admin::Admin;
+use crate::homes::mover::{MAX_CONCURRENT_MOVES, explain_catalog_error, move_and_wait};
+use crate::homes::probes::is_reachable;
 use crate::streams::stream_message::stream_to_wire;
 
-/// How long after [`MOVE_TIMEOUT`] a request still waits for the move to be cancelled.
-const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_LISTED_MOVES: usize = 1000;
-
-/// Explains that the failure of one of two regions also stops the catalog.
-fn explain_catalog_error(error: ApiError) -> ApiError {
-    if error.reason != Reason::CatalogUnavailable {
-        return error;
-    }
-    let message = "cannot move a home: the catalog has no reachable leader. A move needs a majority of the catalog's voters, \
-         so a cluster with two regions needs a witness to fail over. Restart the failed region, or wait for the election and try again";
-    ApiError { message: message.to_owned(), ..error }
-}
-
-/// Moves a home, and waits until this node knows the outcome.
-///
-/// # Errors
-/// The catalog rejects the move or is unavailable, or the move was cancelled or replaced.
-pub(super) async fn move_and_wait(
-    admin: &Admin,
-    stream: &StreamRow,
-    requested: Move,
-    revision: Option<u64>,
-) -> Result<(), ApiError> {
-    begin_move(admin, stream.id, requested, revision).await.map_err(explain_catalog_error)?;
-    let has_ended = |_: &u64| {
-        admin.catalog().state().homes().get(stream.id).is_none_or(|home| home.pending_move.is_none())
-    };
-    let mut applied = admin.catalog().watch_applied();
-    let _ = tokio::time::timeout(MOVE_TIMEOUT + CANCEL_TIMEOUT, applied.wait_for(has_ended)).await;
-    let catalog = admin.catalog().state();
-    let (_, home) = require_home(&catalog, stream.id)?;
-    if home.origin.region == requested.to {
-        return Ok(());
-    }
-    let message = format!(
-        "the move of the home of stream {} did not finish, so its home is region {}. The new home must be running, and \
-         unless the move is forced, it must have mirrored all events of the old home; check `meridian lag`",
-        stream.name,
-        catalog.origin_name(home.origin)
-    );
-    Err(ApiError::new(Reason::DeadlineExceeded, message))
-}
 
 /// Fails if the new home is down, because publishers would be paused until the move times out.
 async fn check_target_reachable(admin: &Admin, target: &RegionRow) -> Result<(), ApiError> {
@@ -72,7 +28,7 @@ async fn check_target_reachable(admin: &Admin, target: &RegionRow) -> Result<(),
 }
 
 /// Implements MoveHome.
-pub(crate) async fn move_home(
+pub(super) async fn move_home(
     admin: &Admin,
     request: v1::MoveHomeRequest,
 ) -> Result<v1::MoveHomeResponse, ApiError> {
@@ -122,7 +78,7 @@ fn find_region<'a>(catalog: &'a Catalog, name: &str) -> Result<&'a RegionRow, Ap
 }
 
 /// Implements FailOverRegion.
-pub(crate) async fn fail_over_region(
+pub(super) async fn fail_over_region(
     admin: &Admin,
     request: v1::FailOverRegionRequest,
 ) -> Result<v1::FailOverRegionResponse, ApiError> {

@@ -60,7 +60,13 @@ impl ProtocolSession {
                 }
             };
             // The home may have moved during the read, and cut off the events that were read.
-            results.extend(result.map(|result| self.home_of_view(fetch.lane).and(result)));
+            results.extend(result.map(|result| {
+                let (home, mut read) = (self.home_of_view(fetch.lane)?, result?);
+                if home.is_some_and(|home| home.pauses_readers()) {
+                    read.batches.clear();
+                }
+                Ok(read)
+            }));
         }
         results
     }

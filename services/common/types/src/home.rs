@@ -128,6 +128,13 @@ impl StreamHome {
         self.origin == origin && self.pending_move.is_none()
     }
 
+    /// Whether readers must wait for the move in progress. They could otherwise read past a forced cut, or get the
+    /// home's next events before the late events that precede them.
+    pub fn pauses_readers(&self) -> bool {
+        self.pending_move
+            .is_some_and(|pending_move| pending_move.is_forced || pending_move.to == self.origin.region)
+    }
+
     /// Returns the origins whose lanes are part of the order.
     pub fn origins(&self) -> BTreeSet<Origin> {
         self.segments.iter().map(|segment| segment.origin).chain([self.origin]).collect()

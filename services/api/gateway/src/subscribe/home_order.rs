@@ -15,12 +15,19 @@ pub(crate) fn readable_span(
     lane: Lane,
     ordered_partitions: impl IntoIterator<Item = Partition>,
 ) -> Option<Span> {
-    let span = home.span_of(lane.partition, lane.origin, cursor.next(lane.origin, lane.partition))?;
+    let span = home.span_of(lane.partition, lane.origin, cursor.next(lane.origin, lane.partition));
+    let span = span.filter(|_| !home.pauses_readers())?;
     let has_reached_span = |partition: Partition| {
         home.unfinished_span(partition, |span| cursor.next(span.origin, partition)).segment_index
             >= span.segment_index
     };
     (span.segment_index == 0 || ordered_partitions.into_iter().all(has_reached_span)).then_some(span)
+}
+
+/// Whether `cursor` has events of a home that `home` does not list, because this node has not applied that move yet.
+pub(crate) fn is_ahead_of_home(home: &StreamHome, cursor: &Cursor) -> bool {
+    let origins = home.origins();
+    cursor.lanes().any(|(lane, next)| next > Offset::ZERO && !origins.contains(&lane.origin))
 }
 
 /// Removes the batches after `span` from a read that started in it, and returns the end offset to report.
@@ -51,9 +58,7 @@ pub(crate) fn abort_late_transactions(home: &StreamHome, lane: Lane, batches: &m
 /// of the first such event.
 pub(crate) fn position_past_cut(home: &StreamHome, cursor: &Cursor) -> Option<(Lane, Offset)> {
     let prefix = home.longest_prefix(cursor);
-    // A lane that the home does not list may be that of a move which this node has not applied yet.
-    let was_home = |lane: &Lane| home.segments.iter().any(|segment| segment.origin == lane.origin);
-    cursor.lanes().filter(|(lane, _)| was_home(lane)).find_map(|(lane, next)| {
+    cursor.lanes().find_map(|(lane, next)| {
         Some((lane, prefix.next(lane.origin, lane.partition))).filter(|(_, ordered)| *ordered < next)
     })
 }
@@ -108,6 +113,23 @@ mod tests {
         let mut batches = vec![LaneBatch::gap_before(Offset(12))];
         assert_eq!(truncate_to_span(&span, Offset(4), &mut batches, Offset(15)), Offset(10));
         assert_eq!(batches, [LaneBatch::gap_before(Offset(10))]);
+    }
+
+    #[test]
+    fn reader_waits_for_a_move_that_it_has_seen_elsewhere() {
+        let mut cursor = us_cursor([10, 10]);
+        cursor.set(EU, Partition(0), Offset(1));
+        assert!(
+            is_ahead_of_home(&StreamHome::new(US, false), &cursor)
+                && !is_ahead_of_home(&moved_home(), &cursor)
+        );
+    }
+
+    #[test]
+    fn reader_waits_while_late_events_are_appended() {
+        let mut home = moved_home();
+        home.begin_move(Move { to: EU.region, is_forced: false });
+        assert_eq!(readable_span(&home, &us_cursor([10, 10]), lane(EU, 0), []), None);
     }
 
     #[test]

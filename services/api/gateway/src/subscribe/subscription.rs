@@ -186,6 +186,7 @@ async fn spawn_subscription(
             is_ordered: order == DeliveryOrder::ByKey,
             has_grown: !stream.past_partition_counts.is_empty(),
             finished_segments: 0,
+            is_reader_ahead: false,
         }),
         merge_state: (order != DeliveryOrder::ByLane && newest_by_key.is_none())
             .then(|| MergeState::new(order)),
@@ -213,7 +214,7 @@ async fn spawn_subscription(
     };
     subscription.plan.set_partitions(start.only_partitions.iter().copied().map(Partition));
     subscription.seek_start(&stream, start.from).await?;
-    subscription.check_not_past_cut()?;
+    Box::pin(subscription.check_start_in_home_order()).await?;
     subscription.update_lanes(&stream);
     charge_for_read(&subscription.gateway, (stream.tenant, stream.id), 0, 1);
     subscription.gateway.observe_client(stream.id, ClientRole::Consumer);

@@ -91,8 +91,7 @@ impl Subscription {
         if self.pending_repairs.has_retry_scheduled(due_read.lane) {
             return Ok(false);
         }
-        if self.waits_for_home_order(due_read.lane) {
-            self.plan.pause_lane(due_read.lane);
+        if self.pause_for_home_order(due_read.lane) {
             self.advance_merge(due_read.lane);
             return Ok(true);
         }

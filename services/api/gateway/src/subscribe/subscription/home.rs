@@ -10,7 +10,7 @@ use meridian_wire::{ApiError, Reason};
 use super::Subscription;
 use crate::late_events::mark_late;
 use crate::subscribe::home_order::{
-    abort_late_transactions, position_past_cut, readable_span, truncate_to_span,
+    abort_late_transactions, is_ahead_of_home, position_past_cut, readable_span, truncate_to_span,
 };
 
 /// A subscription's view of a home stream.
@@ -22,6 +22,8 @@ pub(super) struct HomeState {
     pub has_grown: bool,
     /// The number of segments that the reader is known to have finished in all of its partitions.
     pub finished_segments: usize,
+    /// Whether the reader has already seen a later home than this node knows, so that it must wait for this node.
+    pub is_reader_ahead: bool,
 }
 
 impl Subscription {
@@ -36,7 +38,7 @@ impl Subscription {
             return Ok(());
         };
         state.has_grown = !row.past_partition_counts.is_empty();
-        if home.term != state.home.term {
+        if home.revision != state.home.revision {
             state.home = home.clone();
             self.update_lanes(row);
             self.plan.resume_paused_lanes();
@@ -53,10 +55,30 @@ impl Subscription {
         }
     }
 
+    /// Checks the position at which the reader starts.
+    ///
+    /// # Errors
+    /// Same as [`Subscription::refresh_home`].
+    pub(super) async fn check_start_in_home_order(&mut self) -> Result<(), ApiError> {
+        let Some(state) = self.home_state.as_ref().filter(|state| state.is_ordered) else { return Ok(()) };
+        if position_past_cut(&state.home, self.plan.cursor()).is_some() {
+            // The cursor may come from a node that has applied more moves than this one.
+            let _ = self.gateway.catalog().fail_fast_barrier().await;
+            self.refresh_home()?;
+        }
+        self.check_not_past_cut()
+    }
+
     /// Fails if the reader has received events that a forced move has since put later in the order. A group member
     /// continues instead, because it cannot choose its position. It still receives every event once.
-    pub(super) fn check_not_past_cut(&self) -> Result<(), ApiError> {
-        let Some(HomeState { home, is_ordered: true, .. }) = &self.home_state else { return Ok(()) };
+    fn check_not_past_cut(&mut self) -> Result<(), ApiError> {
+        let Some(HomeState { home, is_ordered: true, is_reader_ahead, .. }) = &mut self.home_state else {
+            return Ok(());
+        };
+        *is_reader_ahead = is_ahead_of_home(home, self.plan.cursor());
+        if *is_reader_ahead {
+            return Ok(());
+        }
         let Some((lane, cut)) = position_past_cut(home, self.plan.cursor()) else { return Ok(()) };
         let (stream, partition) = (&self.stream_row.name, lane.partition);
         let region = self.gateway.catalog().state().origin_name(lane.origin);
@@ -73,13 +95,20 @@ impl Subscription {
         Err(ApiError::new(Reason::BadCursor, message).with("cursor", cursor))
     }
 
-    /// Whether a lane must wait for an earlier segment, or for a move that adds its events to the order.
-    pub(super) fn waits_for_home_order(&mut self, lane: Lane) -> bool {
-        self.home_state.is_some() && self.readable_span(lane).is_none()
+    /// Pauses a lane if it must wait for an earlier segment or for a move. Returns whether it did.
+    pub(super) fn pause_for_home_order(&mut self, lane: Lane) -> bool {
+        if self.home_state.is_none() || self.readable_span(lane).is_some() {
+            return false;
+        }
+        self.plan.pause_lane(lane);
+        if self.home_state.as_ref().is_some_and(|state| state.home.pauses_readers()) {
+            self.plan.mark_lane_lagging(lane);
+        }
+        true
     }
 
     fn readable_span(&mut self, lane: Lane) -> Option<Span> {
-        let state = self.home_state.as_mut()?;
+        let state = self.home_state.as_mut().filter(|state| !state.is_reader_ahead)?;
         let own_partition = state.is_ordered.then_some(lane.partition);
         let span = readable_span(&state.home, self.plan.cursor(), lane, own_partition)?;
         if state.is_ordered && state.has_grown && span.segment_index > state.finished_segments {

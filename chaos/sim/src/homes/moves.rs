@@ -92,13 +92,16 @@ impl HomeSim<'_> {
                 }
                 fence => self.nodes[node].fence = fence.or_else(|| self.read_fenced_ends(region, &home)),
             },
-            None if home.origin == origin && !self.has_mutant(HomeMutant::NoLateEvents) => {
-                if self.unordered_ends(region, &home).lanes().any(|(lane, _)| lane.origin != origin) {
-                    self.begin_move(node, Move { to: origin.region, is_forced: false }, Some(home.revision));
-                }
+            None if home.origin == origin && self.has_late_events(region, &home) => {
+                self.begin_move(node, Move { to: origin.region, is_forced: false }, Some(home.revision));
             }
             None => {}
         }
+    }
+
+    fn has_late_events(&self, region: usize, home: &StreamHome) -> bool {
+        !self.has_mutant(HomeMutant::NoLateEvents)
+            && self.unordered_ends(region, home).lanes().any(|(lane, _)| lane.origin != home.origin)
     }
 
     /// Returns `None` unless the old home is reachable from `region`, and its leader knows of the move.

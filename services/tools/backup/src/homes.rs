@@ -5,13 +5,10 @@
 
 use meridian_sdk::{Admin, ConsumeError, Reason, SdkError, v1};
 use meridian_types::Cursor;
-use meridian_types::home::LATE_HEADER;
 use meridian_types::settings::{CleanupPolicy, Setting as _};
 
 use crate::BackupError;
 use crate::manifest::StreamEntry;
-use crate::merge::decode_records;
-use crate::pack::PackedBatch;
 
 /// The reason reported for the events that a backup cannot add after it has read past a forced cut.
 pub(crate) const PAST_CUT_REASON: &str = "the backup has events that a forced move of the stream's home has put later in the order, so it cannot \
@@ -34,12 +31,6 @@ pub(crate) fn may_have_late_events(status: &v1::HomeStatus) -> bool {
     // Each earlier term ended with one segment that is not late.
     status.segments.iter().any(|segment| segment.kind() == v1::home_segment::Kind::Late)
         || status.segments.len() + 1 < status.term as usize
-}
-
-/// Returns whether a batch has the late header, which is added on delivery and is not stored in the cluster.
-pub(crate) fn is_late(batch: &PackedBatch) -> bool {
-    let first_record = decode_records(batch.clone()).ok().and_then(|mut records| records.next());
-    first_record.is_some_and(|record| record.event.headers.last().is_some_and(|last| last.key == LATE_HEADER))
 }
 
 /// Returns whether a stream is restored in the order of its packs instead of by HLC.

@@ -2,7 +2,8 @@
 # Tests the Kafka listener with unmodified Kafka clients: franz-go (`go`), kafka-python and librdkafka (`python`), kafkajs (`node`), the
 # Java client in Kafka's console tools (`tools`), Kafka Connect and MirrorMaker 2 (`connect`), and Flink's Avro format (`flink`).
 # `python` and `node` also test Confluent's serializers with the schema registry.
-# They run against a two-region cluster, and then against a cluster with authentication. `test.sh go tools` runs only those clients.
+# `failover` moves the homes of topics and kills a region, on its own three-region cluster. It also tests Kafka Streams.
+# The others run against a two-region cluster, and then against a cluster with authentication. `test.sh go tools` runs only those clients.
 # MERIDIAN_PORTS is the clusters' first port. Free ports are used by default.
 # `test.sh lint` only lints the Go and JavaScript tests and needs no binary. infra/lint-scripts.sh lints the Python tests.
 # Requires $MERIDIAN_BIN. Clients whose runtime (Go, Python 3.9, Node.js, Java) is missing are skipped. Packages go to $MERIDIAN_BUILD.
@@ -51,13 +52,27 @@ prepare_tools() {
 prepare_connect() {
     ! { has_java && has_python; } || available+=(connect)
 }
+copy_jars() {
+    mvn -q -B -f "$1/pom.xml" dependency:copy-dependencies -DincludeScope=runtime -DoutputDirectory="$2"
+}
 flink_jars=$MERIDIAN_BUILD/flink-jars-$(cksum <flink/pom.xml | cut -d ' ' -f 1)
 prepare_flink() {
     has_java || return 0
     command -v javac >/dev/null || { skip Flink 'this machine has no JDK'; return; }
-    mvn -q -B -f flink/pom.xml dependency:copy-dependencies -DincludeScope=runtime -DoutputDirectory="$flink_jars" ||
-        { skip Flink 'its packages are out of reach'; return; }
+    copy_jars flink "$flink_jars" || { skip Flink 'its packages are out of reach'; return; }
     available+=(flink)
+}
+streams_jars=$MERIDIAN_BUILD/streams-jars-$(cksum <java/pom.xml | cut -d ' ' -f 1)
+has_failover=''
+prepare_failover() {
+    { has_java && has_python; } || return 0
+    { command -v javac && command -v go; } >/dev/null || { skip failover 'this machine has no JDK or no Go'; return; }
+    { (cd go && go mod download) && copy_jars java "$streams_jars"; } || { skip failover 'its packages are out of reach'; return; }
+    local programs=$MERIDIAN_BUILD/failover-clients
+    export FRANZ_GO_CLIENT=$programs/franz-go FAILOVER_CLASS_PATH=$programs:$KAFKA_JARS/*:$streams_jars/*
+    javac -proc:none -cp "$streams_jars/*" -d "$programs" java/*.java
+    (cd go && go build -buildvcs=false -o "$FRANZ_GO_CLIENT" ./client)
+    has_failover=yes
 }
 
 lint_go() {
@@ -77,11 +92,10 @@ fi
 
 : "${MERIDIAN_BIN:?names no program}"
 wanted=("$@")
-((${#wanted[@]} > 0)) || wanted=(go python node tools connect flink)
+((${#wanted[@]} > 0)) || wanted=(go python node tools connect flink failover)
 for client in "${wanted[@]}"; do
     "prepare_$client"
 done
-((${#available[@]} > 0)) || exit 0
 
 folder=$(mktemp -d)
 cluster_pid=''
@@ -110,9 +124,10 @@ start() {
     done
     KAFKA_US=$(sed -n 's/^Kafka in us: //p' "$folder/$1.log")
     KAFKA_EU=$(sed -n 's/^Kafka in eu: //p' "$folder/$1.log")
+    KAFKA_AP=$(sed -n 's/^Kafka in ap: //p' "$folder/$1.log")
     REGISTRY_US=$(sed -n 's/^schema registry in us: //p' "$folder/$1.log")
     REGISTRY_EU=$(sed -n 's/^schema registry in eu: //p' "$folder/$1.log")
-    export KAFKA_US KAFKA_EU REGISTRY_US REGISTRY_EU MERIDIAN_CLUSTER=$folder/$1/cluster.json
+    export KAFKA_US KAFKA_EU KAFKA_AP REGISTRY_US REGISTRY_EU MERIDIAN_CLUSTER=$folder/$1/cluster.json
 }
 
 # Runs each available client's tests for this kind of cluster.
@@ -133,7 +148,7 @@ go_test() {
 test_python() {
     local tests=(-k 'not secure')
     [[ "$1" == plain ]] || tests=(-k secure)
-    pytest "${tests[@]}" --ignore test_connect.py --ignore test_mirror_maker.py
+    pytest "${tests[@]}" --ignore test_connect.py --ignore test_mirror_maker.py --ignore-glob 'test_failover*'
 }
 test_connect() {
     [[ "$1" != plain ]] || pytest test_connect.py test_mirror_maker.py
@@ -154,6 +169,13 @@ test_flink() {
 }
 
 unset MERIDIAN_API_KEY MERIDIAN_API_KEY_FILE MERIDIAN_TLS_CA MERIDIAN_ENDPOINT MERIDIAN_CONTEXT
+if [[ -n "$has_failover" ]]; then
+    start failover --regions us,eu,ap --processes
+    echo 'Kafka clients: failover, on a three-region cluster'
+    pytest --basetemp "$folder/clients" test_failover.py test_failover_applications.py
+    end
+fi
+((${#available[@]} > 0)) || exit 0
 start plain --regions us,eu --nodes 3 --processes --respawn
 all plain
 # These tests kill nodes. They run separately, so that the resulting elections disturb no other test.

@@ -1,4 +1,4 @@
-"""Fixtures that run Kafka's Java programs."""
+"""Fixtures that run Kafka's Java programs, and that control the failover tests' cluster."""
 
 from __future__ import annotations
 
@@ -8,6 +8,21 @@ from pathlib import Path
 import pytest
 
 from programs import Programs, free_address, settings
+from regions import Cluster
+
+
+@pytest.fixture(scope="session")
+def shared_cluster() -> Iterator[Cluster]:
+    cluster = Cluster()
+    yield cluster
+    cluster.close()
+
+
+@pytest.fixture
+def cluster(shared_cluster: Cluster) -> Cluster:
+    """Returns the cluster with all regions running and connected, even if the previous test failed."""
+    shared_cluster.recover()
+    return shared_cluster
 
 
 @pytest.fixture

@@ -26,20 +26,26 @@ def settings(name: str, values: dict[str, str]) -> str:
     return text
 
 
+def java_command(main: str, class_path: str | None = None) -> list[str]:
+    options = ["-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
+    options += [f"-Dlog4j2.configurationFile={PEERS / 'log4j2.properties'}"]
+    return ["java", *options, "-cp", class_path or f"{os.environ['KAFKA_JARS']}/*", main]
+
+
 class Programs:
-    """The Java processes of one test. Each logs to a file that is named after its main class."""
+    """The processes of one test. Each logs to a file in the test's directory."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.started: list[tuple[Path, subprocess.Popen[bytes]]] = []
 
     def start(self, main: str, *arguments: str | Path) -> subprocess.Popen[bytes]:
-        options = ["-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
-        options += [f"-Dlog4j2.configurationFile={PEERS / 'log4j2.properties'}"]
-        command = ["java", *options, "-cp", f"{os.environ['KAFKA_JARS']}/*", main, *map(str, arguments)]
-        log_path = self.directory / main
+        return self.run(main, [*java_command(main), *map(str, arguments)])
+
+    def run(self, log_name: str, command: list[str]) -> subprocess.Popen[bytes]:
+        log_path = self.directory / log_name
         with log_path.open("ab") as log:
-            process = subprocess.Popen(command, stdout=log, stderr=log)
+            process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=log, stderr=log)
         self.started.append((log_path, process))
         return process
 

@@ -1,0 +1,60 @@
+// A Java producer, group consumer or share consumer with default settings. ../python/applications.py describes its
+// arguments and output.
+
+import java.time.Duration;
+import java.util.List;
+import java.util.Map;
+import java.util.Scanner;
+import org.apache.kafka.clients.consumer.ConsumerRecords;
+import org.apache.kafka.clients.consumer.KafkaConsumer;
+import org.apache.kafka.clients.consumer.KafkaShareConsumer;
+import org.apache.kafka.clients.producer.KafkaProducer;
+import org.apache.kafka.clients.producer.ProducerRecord;
+import org.apache.kafka.common.serialization.StringDeserializer;
+import org.apache.kafka.common.serialization.StringSerializer;
+
+public class Client {
+    private static final Duration POLL_TIMEOUT = Duration.ofSeconds(1);
+
+    public static void main(String[] arguments) {
+        String mode = arguments[0], bootstrap = arguments[1], topic = arguments[2], name = arguments[3];
+        Map<String, Object> group = Map.of("bootstrap.servers", bootstrap, "group.id", name);
+        if (mode.equals("consume")) {
+            var consumer = new KafkaConsumer<>(group, new StringDeserializer(), new StringDeserializer());
+            consumer.subscribe(List.of(topic));
+            while (true) {
+                report(consumer.poll(POLL_TIMEOUT));
+            }
+        }
+        if (mode.equals("share")) {
+            var consumer = new KafkaShareConsumer<>(group, new StringDeserializer(), new StringDeserializer());
+            consumer.subscribe(List.of(topic));
+            while (true) {
+                var records = consumer.poll(POLL_TIMEOUT);
+                consumer.commitSync();
+                report(records);
+            }
+        }
+        Map<String, Object> settings = Map.of("bootstrap.servers", bootstrap);
+        try (var producer = new KafkaProducer<>(settings, new StringSerializer(), new StringSerializer())) {
+            for (var lines = new Scanner(System.in); lines.hasNextLine(); ) {
+                String value = lines.nextLine();
+                producer.send(new ProducerRecord<>(topic, name, value), (stored, error) -> {
+                    if (error != null) {
+                        error.printStackTrace();
+                        Runtime.getRuntime().halt(1);
+                    }
+                    report(stored.partition(), stored.offset(), name, value);
+                });
+            }
+        }
+    }
+
+    private static void report(ConsumerRecords<String, String> records) {
+        records.forEach(record -> report(record.partition(), record.offset(), record.key(), record.value()));
+    }
+
+    private static void report(int partition, long offset, String key, String value) {
+        System.out.println("event " + partition + " " + offset + " " + key + " " + value);
+    }
+}

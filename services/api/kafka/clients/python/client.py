@@ -1,0 +1,35 @@
+"""A librdkafka producer or group consumer. applications.py describes its arguments and output."""
+
+from __future__ import annotations
+
+import os
+import sys
+from typing import Any
+
+import confluent_kafka
+
+
+def report(error: object, record: Any) -> None:  # noqa: ANN401 (most of a message's fields are optional)
+    if error:
+        print(error, flush=True)
+        os._exit(1)
+    print(f"event {record.partition()} {record.offset()} {record.key().decode()} {record.value().decode()}", flush=True)
+
+
+def main(mode: str, bootstrap: str, topic: str, name: str) -> None:
+    if mode == "consume":
+        consumer = confluent_kafka.Consumer({"bootstrap.servers": bootstrap, "group.id": name})
+        consumer.subscribe([topic])
+        while True:
+            if (record := consumer.poll(1)) is not None:
+                report(record.error(), record)
+    # Unlike the other clients, librdkafka is not idempotent by default.
+    producer = confluent_kafka.Producer({"bootstrap.servers": bootstrap, "enable.idempotence": True})
+    for line in sys.stdin:
+        producer.produce(topic, line.strip().encode(), name.encode(), on_delivery=report)
+        producer.poll(0)
+    producer.flush()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,110 @@
+"""Tests that Kafka Streams and Kafka Connect continue in another region, with only the bootstrap address changed."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from libraries import nodes
+from programs import Programs, free_address, java_command, settings
+from regions import Cluster, create_topic, meridian, numbered, publish_keyed, read, read_everywhere
+from test_connect import FILE_CONNECTORS, WORKER, configure, lines
+
+USERS = numbered("user", 5)
+
+
+class CountAndJoin:
+    """Runs CountAndJoin.java with one state directory per region, and checks its output."""
+
+    def __init__(self, java: Programs, name: str) -> None:
+        self.java, self.name = java, name
+        for topic in ("clicks", "users", "counts"):
+            create_topic(f"{name}-{topic}", 2)
+        publish_keyed("us", f"{name}-users", [(user, user.upper()) for user in USERS])
+
+    def start(self, region: str) -> subprocess.Popen[bytes]:
+        command = java_command("CountAndJoin", os.environ["FAILOVER_CLASS_PATH"])
+        state_directory = str(self.java.directory / region)
+        return self.java.run(f"streams-{region}", [*command, nodes(region), self.name, state_directory])
+
+    def click(self, region: str, clicks_per_user: int) -> None:
+        clicks = [(page, user) for page in numbered("page", clicks_per_user) for user in USERS]
+        publish_keyed(region, f"{self.name}-clicks", clicks)
+
+    def expect_counts(self, region: str, last: int) -> None:
+        """Checks that the output has each count from 1 to `last` once for each user, in order and with the name."""
+        output = partial(read, region, f"{self.name}-counts")
+        self.java.wait_until(f"the counts reach {last} in {region}", lambda: len(output()) >= last * len(USERS))
+        records = output()
+        for user in USERS:
+            expected = [f"{user.upper()}:{count}" for count in range(1, last + 1)]
+            assert [record.value for record in records if record.key == user] == expected
+
+
+@pytest.mark.parametrize("unmirrored", [0, 5])
+def test_streams_keeps_its_state(cluster: Cluster, java: Programs, unmirrored: int) -> None:
+    application = CountAndJoin(java, f"streams{unmirrored}")
+    process = application.start("us")
+    application.click("us", 20)
+    application.expect_counts("us", 20)
+    cluster.wait_for_mirrors()
+    if unmirrored:
+        # The results of these clicks are late, and so count as aborted. The clicks are counted again when us returns.
+        cluster.pause_mirroring()
+        application.click("us", unmirrored)
+        application.expect_counts("us", 20 + unmirrored)
+    process.kill()
+    cluster.kill()
+
+    meridian("region failover us --to eu --yes")
+    process = application.start("eu")
+    application.click("eu", 20)
+    application.expect_counts("eu", 40)
+    cluster.recover()
+    application.expect_counts("eu", 40 + unmirrored)
+
+    process.terminate()
+    process.wait()
+    meridian("region failover eu --to us --yes")
+    application.start("us")
+    application.click("ap", 20)
+    application.expect_counts("us", 60 + unmirrored)
+    read_everywhere(f"{application.name}-counts", (60 + unmirrored) * len(USERS))
+
+
+def test_connect_keeps_its_connectors_and_offsets(cluster: Cluster, java: Programs, tmp_path: Path) -> None:
+    topic, rest = "lines", free_address()
+    create_topic(topic, 1)
+    worker, source, sink = tmp_path / "worker.properties", tmp_path / "source", tmp_path / "sink"
+    sink.touch()
+
+    def start_worker(region: str, line_count: int) -> subprocess.Popen[bytes]:
+        source.write_text(lines(0, line_count))
+        worker.write_text(settings("connect", {"TARGET": nodes(region), "REST": rest}))
+        return java.start(WORKER, worker)
+
+    def expect_copy_and_stop(process: subprocess.Popen[bytes], line_count: int) -> None:
+        last_line = lines(line_count - 1, line_count)
+        java.wait_until(f"{line_count} lines are copied", lambda: sink.read_text().endswith(last_line))
+        # The worker commits its offsets when it stops, so that no line may be repeated.
+        process.terminate()
+        process.wait()
+        assert sink.read_text() == lines(0, line_count)
+
+    process = start_worker("us", 100)
+    for kind, file, key in [("Source", source, "topic"), ("Sink", sink, "topics")]:
+        connector = {"connector.class": f"{FILE_CONNECTORS}.FileStream{kind}Connector", "file": str(file), key: topic}
+        java.wait_until(f"the {file.name} connector is created", partial(configure, rest, file.name, connector))
+    expect_copy_and_stop(process, 100)
+    cluster.wait_for_mirrors()
+    cluster.kill()
+
+    meridian("region failover us --to eu --yes")
+    expect_copy_and_stop(start_worker("eu", 200), 200)
+    cluster.recover()
+    meridian("region failover eu --to us --yes")
+    expect_copy_and_stop(start_worker("us", 300), 300)

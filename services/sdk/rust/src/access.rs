@@ -5,7 +5,8 @@ use meridian_wire::v1::{self, Grant};
 use meridian_wire::{ApiError, Reason};
 
 use crate::calls::{all_rows, call, service};
-use crate::homes::explain_unimplemented;
+use crate::client::Channel;
+use crate::error::explain_unimplemented;
 use crate::residency::active_regions;
 use crate::{Admin, SdkError};
 

@@ -5,17 +5,20 @@ use std::time::Duration;
 
 use meridian_types::{Cursor, Lane, NodeId, Offset, ShardId, StreamId};
 use meridian_wire::v1::stream_service_client::StreamServiceClient;
+use meridian_wire::v1::topology_service_client::TopologyServiceClient;
 use meridian_wire::v1::{self, StreamSettings};
 use meridian_wire::{ApiError, Reason};
 
 use crate::SdkError;
 use crate::calls::{all_rows, call};
 use crate::client::{CallOutcome, Channel, Client, ClusterClient, TargetNodes, cluster_client, streams};
-use crate::homes::old_release_error;
+use crate::error::old_release_error;
 use crate::residency::{PLACEMENT_FEATURE_LEVEL, check_placement_applied, has_placement, unsupported_error};
 
 /// Timeout of a digest call. It is long because a digest reads the whole lane range from disk.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(600);
+/// Extra time for each attempt of a topology call, because the server may wait for nodes that may be down.
+const SURVEY_TIME: Duration = Duration::from_secs(15);
 
 /// The administration API: manages streams, groups, queues, nodes, access control and billing. Get one from
 /// [`Client::admin`].
@@ -569,6 +572,17 @@ impl Admin {
         F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     {
         self.client.call(self.client.options().attempt_timeout, |channel| call(streams(channel))).await
+    }
+
+    pub(crate) async fn call_topology<T, F>(
+        &self,
+        call: impl Fn(TopologyServiceClient<Channel>) -> F,
+    ) -> Result<T, SdkError>
+    where
+        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
+    {
+        let timeout = self.client.options().attempt_timeout + SURVEY_TIME;
+        Ok(self.client.call(timeout, |channel| call(TopologyServiceClient::new(channel))).await?.value)
     }
 
     pub(crate) fn client(&self) -> &Client {

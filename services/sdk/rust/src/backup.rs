@@ -5,7 +5,7 @@ use meridian_wire::v1::backup_service_client::BackupServiceClient;
 use meridian_wire::v1::group_service_client::GroupServiceClient;
 
 use crate::calls::{all_rows, call, service};
-use crate::client::MAX_MESSAGE_BYTES;
+use crate::client::{Channel, MAX_MESSAGE_BYTES};
 use crate::{Admin, SdkError};
 
 /// Maximum size of one response page of a consumer group's state.

@@ -1,10 +1,10 @@
 //! Macros for idempotent admin calls. In each macro, `$admin` is an `Admin`, and `$service` names its method that calls
 //! one gRPC service with retries.
 
-/// Defines such a method for a generated client, optionally with a maximum response size.
+/// Defines such a method for a generated client, optionally with a maximum response size. Needs `Channel`.
 macro_rules! service {
     ($service:ident, $client:ident $(, $max_bytes:expr)?) => {
-        async fn $service<T, F>(&self, call: impl Fn($client<$crate::client::Channel>) -> F) -> Result<T, SdkError>
+        async fn $service<T, F>(&self, call: impl Fn($client<Channel>) -> F) -> Result<T, SdkError>
         where
             F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
         {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use meridian_types::NameError;
-use meridian_wire::ApiError;
+use meridian_wire::{ApiError, Reason};
 
 /// An error from a call to the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -70,6 +70,20 @@ impl SdkError {
     pub fn registry_code(&self) -> Option<u32> {
         let Self::Refused(error) = self else { return None };
         error.metadata.get("registry_code")?.parse().ok()
+    }
+}
+
+/// Builds the error for an `action` that a node's release does not support.
+pub(crate) fn old_release_error(action: &str) -> SdkError {
+    let message = format!("cannot {action}: a node runs a release older than 0.3.0; upgrade all nodes");
+    ApiError::new(Reason::VersionUnsupported, message).into()
+}
+
+/// Replaces the error for an unimplemented call with [`old_release_error`].
+pub(crate) fn explain_unimplemented(error: SdkError, action: &str) -> SdkError {
+    match error {
+        SdkError::Foreign { code, .. } if code == "Unimplemented" => old_release_error(action),
+        error => error,
     }
 }
 

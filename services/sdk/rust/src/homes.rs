@@ -8,6 +8,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use tonic::{Response, Status};
 
 use crate::client::Channel;
+use crate::error::explain_unimplemented;
 use crate::{Admin, SdkError};
 
 /// Timeout of a move. The server cancels a move well before that, and reports why.
@@ -128,19 +129,5 @@ impl Admin {
             Ok(outcome) => outcome.value.map_err(SdkError::Refused),
             Err(error) => Err(explain_unimplemented(error, "move a home")),
         }
-    }
-}
-
-/// Builds the error for an `action` that a node's release does not support.
-pub(crate) fn old_release_error(action: &str) -> SdkError {
-    let message = format!("cannot {action}: a node runs a release older than 0.3.0; upgrade all nodes");
-    ApiError::new(Reason::VersionUnsupported, message).into()
-}
-
-/// Replaces the error for an unimplemented call with [`old_release_error`].
-pub(crate) fn explain_unimplemented(error: SdkError, action: &str) -> SdkError {
-    match error {
-        SdkError::Foreign { code, .. } if code == "Unimplemented" => old_release_error(action),
-        error => error,
     }
 }

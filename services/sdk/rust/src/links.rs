@@ -4,6 +4,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::link_service_client::LinkServiceClient;
 
 use crate::calls::{call, service};
+use crate::client::Channel;
 use crate::{Admin, SdkError};
 
 impl Admin {

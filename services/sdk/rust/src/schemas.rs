@@ -4,6 +4,7 @@ use meridian_wire::v1;
 use meridian_wire::v1::schema_service_client::SchemaServiceClient;
 
 use crate::calls::{all_rows, call, service};
+use crate::client::Channel;
 use crate::{Admin, SdkError};
 
 /// Maximum size of a response, which can hold a schema with its dependencies, or the schemas of all streams.

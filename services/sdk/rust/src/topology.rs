@@ -2,28 +2,10 @@
 //! calls.
 
 use meridian_wire::v1;
-use meridian_wire::v1::topology_service_client::TopologyServiceClient;
 
 use crate::SdkError;
 use crate::admin::Admin;
 use crate::calls::call;
-use crate::client::Channel;
-
-/// Extra time for each attempt, because the server may wait for nodes that may be down.
-const SURVEY_TIME: std::time::Duration = std::time::Duration::from_secs(15);
-
-impl Admin {
-    async fn call_topology<T, F>(
-        &self,
-        call: impl Fn(TopologyServiceClient<Channel>) -> F,
-    ) -> Result<T, SdkError>
-    where
-        F: Future<Output = Result<tonic::Response<T>, tonic::Status>>,
-    {
-        let timeout = self.client().options().attempt_timeout + SURVEY_TIME;
-        Ok(self.client().call(timeout, |channel| call(TopologyServiceClient::new(channel))).await?.value)
-    }
-}
 
 /// Adds a region. Admit its founders afterwards with [`Admin::add_node`]. The call is idempotent.
 ///

@@ -30,12 +30,7 @@ impl Reader {
     /// Returns the cursor to resume from if the reader is past a cut, like the detail of BAD_CURSOR.
     fn cursor_at_cut(&self, home: &StreamHome) -> Option<Cursor> {
         let prefix = home.longest_prefix(&self.cursor);
-        let was_home = |origin| home.segments.iter().any(|segment| segment.origin == origin);
-        let is_past_cut = self
-            .cursor
-            .lanes()
-            .any(|(lane, next)| prefix.next(lane.origin, lane.partition) < next && was_home(lane.origin));
-        is_past_cut.then_some(prefix)
+        (!prefix.has_reached(&self.cursor)).then_some(prefix)
     }
 
     fn rewind(&mut self, cursor: Cursor) {
@@ -76,7 +71,9 @@ impl HomeSim<'_> {
         }
         let node = self.readers[index].node;
         let home = home_in(&self.nodes[node].catalog);
+        let is_ahead = self.readers[index].is_ahead_of(&home);
         if std::mem::replace(&mut self.readers[index].checked_term, home.term) != home.term
+            && !is_ahead
             && !self.has_mutant(HomeMutant::ReaderNotTold)
             && let Some(cursor) = self.readers[index].cursor_at_cut(&home)
         {
@@ -84,9 +81,9 @@ impl HomeSim<'_> {
             self.log(format_args!("node {node} in term {} tells reader {index} of a cut", home.term));
             self.readers[index].rewind(cursor);
         }
-        if self.readers[index].is_ahead_of(&home) && !self.has_mutant(HomeMutant::LaggingNodeDelivers) {
+        if is_ahead && !self.has_mutant(HomeMutant::LaggingNodeDelivers) {
             self.coverage.record_hit("homes: a reader waits for a lagging node");
-        } else {
+        } else if !home.pauses_readers() {
             let (partition, max_events) = (self.random_partition(node), self.rng.random_range(1..20));
             let stored = &self.regions[Node::region_of(node)].stored;
             self.readers[index].read(&home, stored, partition, max_events);

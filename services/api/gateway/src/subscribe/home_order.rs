@@ -58,9 +58,15 @@ pub(crate) fn abort_late_transactions(home: &StreamHome, lane: Lane, batches: &m
 /// of the first such event.
 pub(crate) fn position_past_cut(home: &StreamHome, cursor: &Cursor) -> Option<(Lane, Offset)> {
     let prefix = home.longest_prefix(cursor);
-    cursor.lanes().find_map(|(lane, next)| {
-        Some((lane, prefix.next(lane.origin, lane.partition))).filter(|(_, ordered)| *ordered < next)
-    })
+    let ahead = cursor.lanes().map(|(lane, next)| (lane, prefix.next(lane.origin, lane.partition), next));
+    // A cursor is also no prefix if it only lacks a segment's last transaction markers, which readers never receive.
+    let is_cut_off = |lane: Lane, offset| {
+        home.span_of(lane.partition, lane.origin, offset).is_none_or(|span| span.is_late)
+    };
+    ahead
+        .filter(|(_, ordered, next)| ordered < next)
+        .map(|(lane, ordered, _)| (lane, ordered))
+        .find(|(lane, ordered)| is_cut_off(*lane, *ordered))
 }
 
 #[cfg(test)]
@@ -135,6 +141,9 @@ mod tests {
     #[test]
     fn finds_a_reader_past_the_cut() {
         assert_eq!(position_past_cut(&moved_home(), &us_cursor([10, 3])), None);
+        let mut before_marker = us_cursor([9, 10]);
+        before_marker.set(EU, Partition(0), Offset(3));
+        assert_eq!(position_past_cut(&moved_home(), &before_marker), None);
         assert_eq!(position_past_cut(&moved_home(), &us_cursor([3, 12])), Some((lane(US, 1), Offset(10))));
     }
 }

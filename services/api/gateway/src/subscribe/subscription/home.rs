@@ -40,6 +40,7 @@ impl Subscription {
         state.has_grown = !row.past_partition_counts.is_empty();
         if home.revision != state.home.revision {
             state.home = home.clone();
+            self.restart_merge();
             self.update_lanes(row);
             self.plan.resume_paused_lanes();
             return self.check_not_past_cut();

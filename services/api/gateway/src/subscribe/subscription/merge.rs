@@ -107,6 +107,13 @@ impl Subscription {
         self.retry_held_back_lanes();
     }
 
+    /// Discards the held-back batches and reads their lanes again, because a move of the home may have cut them off.
+    /// [`Subscription::update_merge`] must be called next.
+    pub(super) fn restart_merge(&mut self) {
+        self.retry_held_back_lanes();
+        self.merge_state = self.merge_state.take().map(|merge| MergeState::new(merge.unread_bounds.order));
+    }
+
     /// Updates the merge with the latest lane end offsets that the origin regions have reported. If any offsets
     /// changed, retries the lanes that are held back.
     pub(super) fn refresh_origin_ends(&mut self) {

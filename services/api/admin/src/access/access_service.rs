@@ -18,7 +18,7 @@ use tonic::{Request, Response, Status};
 
 use super::pages::paginate;
 use crate::access::new_key::build_stored_key;
-use crate::streams::stream_message::regions_to_wire;
+use crate::stream_message::regions_to_wire;
 use meridian_gateway::Gateway;
 use meridian_gateway::audit::changes::CallOutcome;
 use meridian_gateway::audit::request::NewKeyId;

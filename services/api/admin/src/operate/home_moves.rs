@@ -11,7 +11,7 @@ use meridian_wire::{ApiError, Reason, v1};
 use crate::admin::Admin;
 use crate::homes::mover::{MAX_CONCURRENT_MOVES, explain_catalog_error, move_and_wait};
 use crate::homes::probes::is_reachable;
-use crate::streams::stream_message::stream_to_wire;
+use crate::stream_message::stream_to_wire;
 
 const MAX_LISTED_MOVES: usize = 1000;
 

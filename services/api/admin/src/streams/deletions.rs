@@ -15,8 +15,8 @@ use meridian_types::{Cursor, Lane, NodeId, Offset, RegionId, StreamId};
 use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 
-use super::stream_message::stream_to_wire as stream_message;
 use crate::admin::Admin;
+use crate::stream_message::stream_to_wire as stream_message;
 use meridian_gateway::admission::resolve::no_pending_deletion_error;
 use meridian_transport::pages::PageBudget;
 

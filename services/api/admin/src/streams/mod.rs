@@ -7,5 +7,4 @@ mod disk_forecast;
 pub mod gaps;
 pub(crate) mod retention;
 pub(crate) mod settings;
-pub(crate) mod stream_message;
 pub mod stream_service;

@@ -15,8 +15,8 @@ use meridian_wire::{ApiError, Reason, v1};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::stream_message::{home_settings, stream_to_wire};
 use crate::admin::Admin;
+use crate::stream_message::{home_settings, stream_to_wire};
 use crate::streams::settings::parse_settings;
 use meridian_gateway::catalog_changes::{CATALOG_PROPOSE_TIMEOUT, DEFAULT_PROPAGATION_TIMEOUT};
 use meridian_groups::protection::check_no_protected_groups;

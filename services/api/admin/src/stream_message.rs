@@ -45,7 +45,7 @@ fn region_name(catalog: &Catalog, region: RegionId) -> String {
 }
 
 /// Returns the current settings of a home stream, or `None` for another stream.
-pub(super) fn home_settings(catalog: &Catalog, row: &StreamRow) -> Option<v1::HomeSettings> {
+pub(crate) fn home_settings(catalog: &Catalog, row: &StreamRow) -> Option<v1::HomeSettings> {
     let home = catalog.homes().get(row.id)?;
     Some(v1::HomeSettings {
         region: region_name(catalog, home.origin.region),

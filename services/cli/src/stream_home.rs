@@ -62,7 +62,7 @@ pub async fn move_home(args: &MoveArgs) -> Result<Stream, Failure> {
     let admin = args.target.preferred_region_client(to, args.timeout)?.admin();
     if args.force {
         let question = format!(
-            "force the home of stream {name} to region {to}? Events that {to} does not have yet will be appended later."
+            "force the home of stream {name} to region {to}? Events that region {to} does not have yet will be appended later."
         );
         prompt::confirm_unless(args.yes, &question)?;
     }

@@ -177,7 +177,7 @@ impl Report {
     fn describe_risk(&self) -> String {
         let v1::FailOverRegionRequest { from, to, .. } = &self.request;
         if !self.response.forced {
-            return format!("Data at risk: none, because a planned move waits until {to} has every event.");
+            return "Data at risk: none, because a planned move waits for every event.".to_owned();
         }
         let estimate = match self.at_risk {
             None => format!("unknown, because the replication lag from {from} to {to} is not available."),
@@ -198,7 +198,7 @@ impl Report {
             }
         };
         format!(
-            "Data at risk: {estimate}\nEvents that {to} does not have are appended when they arrive, with the header \
+            "Data at risk: {estimate}\nEvents that region {to} does not have are appended when they arrive, with the header \
              `meridian-late: {from}`. They are lost if they exist only in {from} and it never returns."
         )
     }
@@ -274,7 +274,7 @@ Planned failover from us to eu: moved 1 of 2 home streams.
 STREAM       RESULT
 shop/carts   cannot be moved: not stored in eu
 shop/orders  moved
-Data at risk: none, because a planned move waits until eu has every event.
+Data at risk: none, because a planned move waits for every event.
 Global consumer groups follow their consumers to eu within seconds. Regional groups do not move.
 ";
         assert_eq!(report.page().print_text(), expected);

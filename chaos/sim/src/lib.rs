@@ -4,6 +4,7 @@
 //! their inputs derive from the seed. The simulation must not read a clock or start a thread within a history, and a
 //! checker must not ask a core for anything that it should track independently.
 
+mod catalog_rows;
 pub mod check;
 mod cluster;
 pub mod coverage;

@@ -490,6 +490,14 @@ fn data_with_changed_regions_opens() {
     let _ = output.failed_with(&["PLACEMENT_REFUSED"]);
 }
 
+/// Opens the archive of `tests/stored/pack-homes.sh`, which has planned, forced and late segments.
+#[test]
+fn data_with_home_streams_opens() {
+    let cluster = open_cluster_from_release("level-13-homes");
+    check_recorded_commands(&cluster);
+    let _ = cluster.run_cli(&["stream", "move", "orders", "--to", "us"]).assert_success();
+}
+
 /// Opens the archive of `tests/stored/pack-schemas.sh`. Its recorded commands cover schemas, their settings, contracts
 /// and decoded events.
 #[test]

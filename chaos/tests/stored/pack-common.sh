@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Shared by pack-regions.sh and pack-schemas.sh. Arguments: the `meridian` binary, and the name of the archive.
+# Shared by the pack-*.sh scripts. Arguments: the `meridian` binary, and the name of the archive.
 release=$(realpath "$1")
 archive=$(realpath "$(dirname "$0")")/$2.tar.gz
 folder=$(mktemp -d)

@@ -9,8 +9,8 @@ use meridian_metadata::catalog::{
 use meridian_types::{NodeId, ShardId, Timestamp};
 use uuid::Uuid;
 
-use super::catalog_rows::{first_node_ids, node_row, region_id, region_index, region_name};
 use super::{Event, ProcessId, SimCluster, restore};
+use crate::catalog_rows::{first_node_ids, node_row, region_id, region_index, region_name};
 use crate::check::Invariant;
 use crate::node::CLUSTER_UUID;
 

@@ -210,7 +210,7 @@ pub(super) fn start_repairs(cluster: &mut SimCluster, pid: ProcessId) {
 fn repair_sources(cluster: &SimCluster, id: NodeId, shard: ShardId) -> VecDeque<NodeId> {
     let Some(node) = cluster.nodes.get(&id) else { return VecDeque::new() };
     let voters = node.placement.shard(shard).map(|row| row.voters()).unwrap_or_default();
-    let is_origin_region = |region: usize| super::catalog_rows::region_id(region) == shard.origin.region;
+    let is_origin_region = |region: usize| crate::catalog_rows::region_id(region) == shard.origin.region;
     let mut peers: Vec<&Node> = cluster.nodes.values().filter(|other| other.id != id).collect();
     peers.sort_by_key(|other| {
         let is_same_region = other.region == node.region;

@@ -10,8 +10,8 @@ use meridian_shard::ShardKind;
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{NodeId, Seq, ShardId, ShardNo};
 
-use super::catalog_rows::region_id;
 use super::{SimCluster, restore, stream_regions};
+use crate::catalog_rows::region_id;
 use crate::check::Invariant;
 use crate::node::Node;
 

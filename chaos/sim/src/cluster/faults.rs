@@ -6,9 +6,9 @@ use meridian_shard::ShardKind;
 use meridian_types::NodeId;
 use rand::RngExt as _;
 
-use super::catalog_rows::node_row;
 use super::placement::join_request;
 use super::{Event, SimCluster, damage, restore};
+use crate::catalog_rows::node_row;
 use crate::node::Node;
 use crate::swarm::FaultWeights;
 

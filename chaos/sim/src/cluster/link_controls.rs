@@ -9,8 +9,8 @@ use meridian_types::mutant::{self, Mutant};
 use meridian_types::{Priority, ShardId, ShardNo};
 use meridian_wire::v1::LinkUpdate;
 
-use super::catalog_rows::region_id;
 use super::{CLOCK_START_MS, ProcessId, SimCluster};
+use crate::catalog_rows::region_id;
 use crate::check::Invariant;
 
 /// The bandwidth limits to choose from, in bytes per second. Only the last one exceeds the write rate of most runs.

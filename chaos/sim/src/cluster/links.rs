@@ -12,8 +12,8 @@ use meridian_storage::Frame;
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{NodeId, ShardId};
 
-use super::catalog_rows::{region_id, region_index};
 use super::{Event, ProcessId, SimCluster, SourceMessage, labels, link_controls, relays, skipping};
+use crate::catalog_rows::{region_id, region_index};
 use crate::check::Invariant;
 use crate::node::{MirrorLink, Node, SourceSession};
 

@@ -5,7 +5,6 @@
 //! node eventually applies.
 
 mod catalog;
-pub(crate) mod catalog_rows;
 mod clients;
 mod crashes;
 mod damage;

@@ -13,8 +13,8 @@ use meridian_metadata::placement::{
 };
 use meridian_types::{NodeId, Origin, RegionId, Seq, ShardId};
 
-use super::catalog_rows::first_node_ids;
 use super::{Event, Packet, ProcessId, SimCluster, labels};
+use crate::catalog_rows::first_node_ids;
 use crate::check::Invariant;
 use crate::node::{CLUSTER_UUID, Node, disk_uuid};
 

@@ -3,8 +3,8 @@
 use meridian_metadata::catalog::{AddRegion, Change, RegionChange, RegionState};
 use meridian_types::{NodeId, RegionId};
 
-use super::catalog_rows::{first_node_ids, node_row, region_name};
 use super::{Event, SimCluster};
+use crate::catalog_rows::{first_node_ids, node_row, region_name};
 
 /// Maximum number of regions in a run, including removed ones.
 const MAX_REGIONS: usize = 4;

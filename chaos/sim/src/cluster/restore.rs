@@ -7,8 +7,8 @@ use meridian_metadata::catalog::{Change, Outcome, PastIncarnation, RestoreRegion
 use meridian_types::{NodeId, Origin, Seq, ShardId};
 use rand::RngExt as _;
 
-use super::catalog_rows::{node_row, region_id};
 use super::{Event, SimCluster, damage};
+use crate::catalog_rows::{node_row, region_id};
 use crate::check::Invariant;
 use crate::host::ShardHost;
 use crate::node::Node;

@@ -7,9 +7,9 @@ use meridian_storage::Frame;
 use meridian_types::mutant::{self, Mutant};
 use meridian_types::{LeaderEpoch, NodeId, Seq, ShardId};
 
-use super::catalog_rows::{region_id, region_name};
 use super::placement::PlacementGroup;
 use super::{Event, ProcessId, SimCluster, SourceMessage, labels};
+use crate::catalog_rows::{region_id, region_name};
 use crate::check::durable_ack::DurableAckChecker;
 use crate::check::{Invariant, committed_visible};
 use crate::host::{PendingRequest, ShardHost};

@@ -6,7 +6,7 @@ use meridian_metadata::catalog::{Change, CreateStream, Membership, StreamSetting
 use meridian_types::{Priority, ShardNo, StreamName, TenantId};
 
 use super::SimCluster;
-use super::catalog_rows::{region_id, region_name};
+use crate::catalog_rows::{region_id, region_name};
 
 /// Creates a stream in some of the regions, and makes the clients use its shards.
 pub(super) fn create_restricted_stream(cluster: &mut SimCluster) -> Option<()> {

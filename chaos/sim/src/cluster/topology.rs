@@ -3,8 +3,8 @@
 use meridian_metadata::catalog::{Membership, RegionState};
 use meridian_types::ShardNo;
 
-use super::catalog_rows::region_index;
 use super::{Event, SimCluster, departures, link_controls, regions, relays, stream_regions};
+use crate::catalog_rows::region_index;
 use crate::topology::TopologyChange;
 
 /// Interval at which background tasks check whether a change can advance, in µs.

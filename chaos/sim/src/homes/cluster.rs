@@ -13,13 +13,21 @@ use meridian_wire::v1;
 use rand::RngExt as _;
 use uuid::Uuid;
 
-use super::moves::Fence;
 use super::{HomeMutant, HomeSim, STREAM};
-use crate::cluster::catalog_rows::{first_node_ids, node_row, region_id, region_name};
+use crate::catalog_rows::{first_node_ids, node_row, region_id, region_name};
 use crate::node::CLUSTER_UUID;
 
 pub const NODES_PER_REGION: usize = 2;
 pub const MAX_PARTITIONS: u32 = 3;
+/// The old home's response to `ReadFencedEnds`.
+pub struct Fence {
+    /// The revision of the home that began the move.
+    pub revision: u64,
+    /// The epoch of the leader that responded. The fence does not bind a later leader.
+    pub leader_epoch: u64,
+    pub ends: Cursor,
+}
+
 /// The correct time, in Unix milliseconds. Wrong clocks are up to ten years away from it.
 const START_TIME_MS: u64 = 1_800_000_000_000;
 const TEN_YEARS_MS: u64 = 10 * 365 * 24 * 3_600_000;

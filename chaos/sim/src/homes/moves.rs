@@ -6,19 +6,10 @@ use meridian_types::home::{Move, SegmentKind, StreamHome};
 use meridian_wire::v1;
 use rand::RngExt as _;
 
-use super::cluster::{Node, home_in};
+use super::cluster::{Fence, Node, home_in};
 use super::{HomeMutant, HomeSim, STREAM};
+use crate::catalog_rows::{region_id, region_index};
 use crate::check::Invariant;
-use crate::cluster::catalog_rows::{region_id, region_index};
-
-/// The old home's response to `ReadFencedEnds`.
-pub struct Fence {
-    /// The revision of the home that began the move.
-    revision: u64,
-    /// The epoch of the leader that responded. The fence does not bind a later leader.
-    leader_epoch: u64,
-    ends: Cursor,
-}
 
 impl HomeSim<'_> {
     /// Publishes an event at a node, which forwards it to the region that it takes to be the home.

@@ -69,7 +69,7 @@ prepare_failover() {
     { command -v javac && command -v go; } >/dev/null || { skip failover 'this machine has no JDK or no Go'; return; }
     { (cd go && go mod download) && copy_jars java "$streams_jars"; } || { skip failover 'its packages are out of reach'; return; }
     local programs=$MERIDIAN_BUILD/failover-clients
-    export FRANZ_GO_CLIENT=$programs/franz-go FAILOVER_CLASS_PATH="$programs:$KAFKA_JARS/*:$streams_jars/*"
+    export FRANZ_GO_CLIENT=$programs/franz-go FAILOVER_CLASS_PATH="$programs:$streams_jars/*"
     javac -proc:none -cp "$streams_jars/*" -d "$programs" java/*.java
     (cd go && go build -buildvcs=false -o "$FRANZ_GO_CLIENT" ./client)
     has_failover=yes

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 from typing import Any
 
 import confluent_kafka
@@ -25,9 +26,15 @@ def main(mode: str, bootstrap: str, topic: str, name: str) -> None:
                 report(record.error(), record)
     # Unlike the other clients, librdkafka is not idempotent by default.
     producer = confluent_kafka.Producer({"bootstrap.servers": bootstrap, "enable.idempotence": True})
-    for line in sys.stdin:
-        producer.produce(topic, line.strip().encode(), name.encode(), on_delivery=report)
-        producer.poll(0)
+
+    def produce_lines() -> None:
+        for line in sys.stdin:
+            producer.produce(topic, line.strip().encode(), name.encode(), on_delivery=report)
+
+    thread = threading.Thread(target=produce_lines)
+    thread.start()
+    while thread.is_alive():
+        producer.poll(0.2)
     producer.flush()
 
 

@@ -29,6 +29,7 @@ def settings(name: str, values: dict[str, str]) -> str:
 def java_command(main: str, class_path: str | None = None) -> list[str]:
     options = ["-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
     options += [f"-Dlog4j2.configurationFile={PEERS / 'log4j2.properties'}"]
+    options += ["-Dorg.slf4j.simpleLogger.showDateTime=true"]
     return ["java", *options, "-cp", class_path or f"{os.environ['KAFKA_JARS']}/*", main]
 
 

@@ -36,15 +36,19 @@ def wait_until(condition: Callable[[], object], description: str | Callable[[], 
     while not condition():
         if time.monotonic() > deadline:
             raise TimeoutError(f"timed out waiting for {description() if callable(description) else description}")
-        time.sleep(0.2)
+        time.sleep(0.5)
 
 
-def meridian(command: str, region: str = "eu") -> str:
+def meridian(command: str, region: str | None = "eu") -> str:
     """Runs the CLI and returns its output. The default region is one that the tests never kill."""
-    arguments = [os.environ["MERIDIAN_BIN"], *command.split(), "--region", region]
+    arguments = [os.environ["MERIDIAN_BIN"], *command.split(), *(["--region", region] if region else [])]
     result = subprocess.run(arguments, capture_output=True, text=True, stdin=subprocess.DEVNULL)
     assert result.returncode == 0, f"meridian {command}: {result.stdout}{result.stderr}"
     return result.stdout
+
+
+def fail_over(old_home: str, new_home: str) -> None:
+    meridian(f"region failover {old_home} --to {new_home} --yes", region=None)
 
 
 class Cluster:

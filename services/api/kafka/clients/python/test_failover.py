@@ -21,6 +21,7 @@ from regions import (
     committed_total,
     create_topic,
     end_offset,
+    fail_over,
     meridian,
     numbered,
     publish,
@@ -68,7 +69,7 @@ def test_groups_miss_nothing_when_the_home_is_killed(cluster: Cluster, java: Pro
     unread = publish("us", topic, numbered("unread", 50))
     cluster.kill()
 
-    meridian("region failover us --to eu --yes")
+    fail_over("us", "eu")
     # These events precede the consumers, which would skip them if they applied `auto.offset.reset`.
     after = publish("eu", topic, numbered("eu", 100)) + publish("ap", topic, numbered("ap", 100))
     in_eu = [Application(java, library, "consume", "eu", topic) for library in LIBRARIES]
@@ -96,28 +97,27 @@ def test_idempotent_producers_run_through_planned_moves(java: Programs) -> None:
     producers = [Application(java, library, "produce", region, topic) for library, region in zip(LIBRARIES, REGIONS)]
     numbers = itertools.count()
 
-    def send_next() -> None:
+    def send_next() -> str:
         value = str(next(numbers))
         for producer in producers:
             producer.send(value)
-        time.sleep(0.005)
+        time.sleep(0.01)
+        return value
 
-    def send_until_acknowledged() -> None:
-        targets = [len(producer.records()) + 50 for producer in producers]
-        deadline = time.monotonic() + TIMEOUT_SECONDS
-        while any(len(producer.records()) < target for producer, target in zip(producers, targets)):
-            assert time.monotonic() < deadline, f"a producer is stuck: see {java.directory}"
-            for _ in range(20):
-                send_next()
+    def send_and_wait() -> None:
+        for _ in range(20):
+            last = send_next()
+        for producer in producers:
+            producer.wait_for([last])
 
     with ThreadPoolExecutor() as pool:
         for region in ("eu", "ap", "us") * 2:
-            send_until_acknowledged()
+            send_and_wait()
             move = pool.submit(meridian, f"stream move {topic} --to {region}")
             while not move.done():
                 send_next()
             move.result()
-    send_until_acknowledged()
+    send_and_wait()
     for producer in producers:
         producer.finish()
 
@@ -228,7 +228,7 @@ def test_late_transactions_count_as_aborted(cluster: Cluster) -> None:
     begin(producer, topic, "unfinished")
     cluster.kill()
 
-    meridian("region failover us --to eu --yes")
+    fail_over("us", "eu")
     producer = transactional_producer("eu", topic)
     commit(producer, topic, "after")
     wait_until(lambda: [record.value for record in read("ap", topic)] == ["before", "after"], "the new transaction")

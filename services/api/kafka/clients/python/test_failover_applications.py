@@ -11,7 +11,7 @@ import pytest
 
 from libraries import nodes
 from programs import Programs, free_address, java_command, settings
-from regions import Cluster, create_topic, meridian, numbered, publish_keyed, read, read_everywhere
+from regions import Cluster, create_topic, fail_over, numbered, publish_keyed, read, read_everywhere
 from test_connect import FILE_CONNECTORS, WORKER, configure, lines
 
 USERS = numbered("user", 5)
@@ -60,7 +60,7 @@ def test_streams_keeps_its_state(cluster: Cluster, java: Programs, unmirrored: i
     process.kill()
     cluster.kill()
 
-    meridian("region failover us --to eu --yes")
+    fail_over("us", "eu")
     process = application.start("eu")
     application.click("eu", 20)
     application.expect_counts("eu", 40)
@@ -69,7 +69,7 @@ def test_streams_keeps_its_state(cluster: Cluster, java: Programs, unmirrored: i
 
     process.terminate()
     process.wait()
-    meridian("region failover eu --to us --yes")
+    fail_over("eu", "us")
     application.start("us")
     application.click("ap", 20)
     application.expect_counts("us", 60 + unmirrored)
@@ -103,8 +103,8 @@ def test_connect_keeps_its_connectors_and_offsets(cluster: Cluster, java: Progra
     cluster.wait_for_mirrors()
     cluster.kill()
 
-    meridian("region failover us --to eu --yes")
+    fail_over("us", "eu")
     expect_copy_and_stop(start_worker("eu", 200), 200)
     cluster.recover()
-    meridian("region failover eu --to us --yes")
+    fail_over("eu", "us")
     expect_copy_and_stop(start_worker("us", 300), 300)

@@ -109,6 +109,12 @@ impl Transactions {
         self.ending_transactions.contains_key(key)
     }
 
+    /// Returns the lanes of this transactional ID's transaction, if it is open.
+    pub fn open_lanes(&self, key: &TransactionKey) -> &[v1::Lane] {
+        let open = self.transactions_by_key.get(key).filter(|_| self.open_transactions.contains_key(key));
+        open.map_or(&[], |transaction| &transaction.lanes)
+    }
+
     /// Lets other principals use a transactional id if `is_valid` rejects the principal that owns the id. The release
     /// is not written to the log until the id's state next changes.
     pub fn release_if_owner_invalid(&mut self, key: &TransactionKey, is_valid: impl FnOnce(&str) -> bool) {

@@ -55,6 +55,8 @@ struct CachedProducer {
     continues_elsewhere: bool,
     /// Whether the producer may have stored batches in another home that this node does not know of.
     may_lack_batches: bool,
+    /// The sequence number of the last batch that was rejected for jumping past such batches.
+    rejected_jump: Option<i32>,
 }
 
 /// What a home stream's earlier homes know of a producer.
@@ -69,8 +71,13 @@ pub(crate) struct EarlierHome {
 /// Whether `state` has a later batch than `other`, another lane's state of the same producer and partition.
 pub(crate) fn is_newer(state: &ProducerState, other: &ProducerState) -> bool {
     let last_sequence = |state: &ProducerState| state.batches.last().map_or(-1, |batch| batch.last_sequence);
-    let lead = last_sequence(state).wrapping_sub(last_sequence(other)) & i32::MAX;
-    state.epoch > other.epoch || (state.epoch == other.epoch && (1..i32::MAX / 2).contains(&lead))
+    state.epoch > other.epoch
+        || (state.epoch == other.epoch && is_ahead(last_sequence(state), last_sequence(other)))
+}
+
+/// Compares two sequence numbers, which wrap around.
+fn is_ahead(sequence: i32, other: i32) -> bool {
+    (1..i32::MAX / 2).contains(&(sequence.wrapping_sub(other) & i32::MAX))
 }
 
 impl ProducerCache {
@@ -125,7 +132,19 @@ impl ProducerCache {
             .as_ref()
             .is_some_and(|(_, other)| entry.state.as_ref().is_none_or(|own| is_newer(other, own)));
         (entry.home_term, entry.may_lack_batches) = (earlier.term, earlier.may_lack_batches);
-        entry.past_incarnation_state = earlier.state;
+        (entry.past_incarnation_state, entry.rejected_jump) = (earlier.state, None);
+    }
+
+    /// Decides on a batch for which [`ProducerCache::check_sequence`] returned `Expired`. Returns `None` unless an earlier
+    /// home may have acknowledged the batches before it, and otherwise whether to accept it.
+    ///
+    /// Clients stop after any sequence error, so the jump must be accepted. But the batch could also have overtaken one
+    /// that is still in flight. Clients retry their oldest batch first, so only a batch that comes twice is accepted.
+    pub(crate) fn accepts_jump(&mut self, key: ProducerKey, sequence: i32) -> Option<bool> {
+        let entry = self.entries.get_mut(&key).filter(|entry| entry.may_lack_batches)?;
+        let oldest = entry.rejected_jump.filter(|rejected| !is_ahead(*rejected, sequence));
+        entry.rejected_jump = oldest.or(Some(sequence));
+        Some(oldest == Some(sequence))
     }
 
     /// Counts a producer load, and evicts producers after every `capacity / 4` loads. Otherwise, producers whose
@@ -164,6 +183,8 @@ impl ProducerCache {
         if producer.epoch > state.epoch {
             return if first_sequence == 0 {
                 SequenceCheck::NextInSequence
+            } else if entry.may_lack_batches {
+                SequenceCheck::Expired
             } else {
                 SequenceCheck::OutOfSequence(0)
             };
@@ -190,8 +211,7 @@ impl ProducerCache {
         let expected_sequence = state.batches.last().map_or(0, |b| next_sequence(b.last_sequence));
         if first_sequence == expected_sequence {
             SequenceCheck::NextInSequence
-        } else if entry.may_lack_batches {
-            // The missing batches may have been acknowledged. Clients treat OutOfSequence as a loss of data, and stop.
+        } else if entry.may_lack_batches && is_ahead(first_sequence, expected_sequence) {
             SequenceCheck::Expired
         } else {
             SequenceCheck::OutOfSequence(expected_sequence)
@@ -407,8 +427,12 @@ mod tests {
 
         let mut producers = returned_home(true);
         assert_eq!(check_sequence(&mut producers, 0, 50, 1), SequenceCheck::Expired);
-        producers.record_append(LANE, producer(0, 40), 1, (Offset(20), Seq(3), Hlc(2)));
-        assert_eq!(check_sequence(&mut producers, 0, 50, 1), SequenceCheck::OutOfSequence(41));
+        // Batch 51 overtakes batch 50, and the producer then retries both in order.
+        let accepted = [51, 50, 51, 50].map(|sequence| producers.accepts_jump(key, sequence));
+        assert_eq!(accepted, [Some(false), Some(false), Some(false), Some(true)]);
+        producers.record_append(LANE, producer(0, 50), 1, (Offset(20), Seq(3), Hlc(2)));
+        assert_eq!(check_sequence(&mut producers, 0, 60, 1), SequenceCheck::OutOfSequence(51));
+        assert_eq!(producers.accepts_jump(key, 60), None);
     }
 
     #[test]

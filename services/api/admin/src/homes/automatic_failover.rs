@@ -12,7 +12,7 @@ use meridian_types::home::Move;
 use tokio::time::Instant;
 
 use super::mover::{MAX_CONCURRENT_MOVES, leads_region, move_and_wait};
-use super::probes::{is_reachable, reaches};
+use super::probes::reaches;
 use crate::admin::Admin;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -46,32 +46,45 @@ pub async fn run_automatic_failover(admin: Admin) {
             .map(|(_, home)| home.origin.region);
         let regions: BTreeSet<RegionId> = homes.filter(|region| *region != local_region).collect();
         let probed_at = Instant::now();
-        let results = join_all(regions.iter().map(|region| is_reachable(&admin, *region))).await;
-        for (region, _) in regions.into_iter().zip(results).filter(|(_, is_reachable)| !is_reachable) {
+        let probes =
+            regions.iter().map(|region| find_accusers(&admin, *region, previous.contains_key(region)));
+        let results = join_all(probes).await;
+        for (region, accusers) in
+            regions.into_iter().zip(results).filter(|(_, accusers)| accusers.contains(&local_region))
+        {
             let since = previous.get(&region).copied().unwrap_or(probed_at);
             unreachable_since.insert(region, since);
             if since.elapsed() >= UNREACHABLE_THRESHOLD {
-                Box::pin(take_over(&admin, region)).await;
+                Box::pin(take_over(&admin, region, &accusers)).await;
             }
         }
     }
 }
 
-async fn take_over(admin: &Admin, failed_region: RegionId) {
+/// Returns the voters that do not reach `region`. Asks other voters than this region only if `is_suspect`.
+async fn find_accusers(admin: &Admin, region: RegionId, is_suspect: bool) -> BTreeSet<RegionId> {
     let (catalog, local_region) = (admin.catalog().state(), admin.host().local_origin().region);
-    let voters: Vec<RegionId> = failover_voters(&catalog).map(|region| region.id).collect();
-    let others: Vec<RegionId> =
-        voters.iter().copied().filter(|voter| ![failed_region, local_region].contains(voter)).collect();
-    let votes = join_all(others.iter().map(|voter| reaches(admin, *voter, failed_region))).await;
-    let accusers = others.into_iter().zip(votes).filter(|(_, reaches)| *reaches == Some(false));
-    let accusers: BTreeSet<RegionId> = accusers.map(|(voter, _)| voter).chain([local_region]).collect();
+    let is_asked = |voter: &RegionId| *voter != region && (is_suspect || *voter == local_region);
+    let voters: Vec<RegionId> = failover_voters(&catalog).map(|voter| voter.id).filter(is_asked).collect();
+    let votes = join_all(voters.iter().map(|voter| reaches(admin, *voter, region))).await;
+    voters
+        .into_iter()
+        .zip(votes)
+        .filter(|(_, reaches)| *reaches == Some(false))
+        .map(|(voter, _)| voter)
+        .collect()
+}
+
+async fn take_over(admin: &Admin, failed_region: RegionId, accusers: &BTreeSet<RegionId>) {
+    let (catalog, local_region) = (admin.catalog().state(), admin.host().local_origin().region);
+    let voter_count = failover_voters(&catalog).count();
     let mut moves = Vec::new();
     for (stream, home) in catalog.homes().iter() {
         if let Some(row) = catalog.stream(stream)
             && home.automatic_failover
             && home.origin.region == failed_region
             && !home.pending_move.is_some_and(|pending_move| pending_move.is_forced)
-            && successor(voters.len(), &accusers, possible_homes(&catalog, row).map(|region| region.id))
+            && successor(voter_count, accusers, possible_homes(&catalog, row).map(|region| region.id))
                 == Some(local_region)
         {
             moves.push(move_and_wait(

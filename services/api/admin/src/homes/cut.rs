@@ -21,6 +21,8 @@ use crate::admin::Admin;
 const FENCE_TIMEOUT: Duration = Duration::from_millis(900);
 /// How long a forced move waits for events that other regions have and the new home does not.
 const FORCED_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a forced move waits for a node's ends. The old home's nodes usually do not respond.
+const REMOTE_ENDS_TIMEOUT: Duration = Duration::from_secs(1);
 const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FENCE_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -92,6 +94,22 @@ async fn fenced_ends(admin: &Admin, stream: &StreamRow, home: &StreamHome) -> BT
     }
 }
 
+/// Returns the highest ends of the old home's lanes that the nodes of other regions report promptly.
+async fn remote_ends(admin: &Admin, stream: &StreamRow, home: &StreamHome) -> BTreeMap<Lane, Offset> {
+    let shards: Vec<ShardId> = shards_of(admin, stream, |origin| origin == home.origin).into_iter().collect();
+    let nodes = admin.reads().nodes_in(|region| region != admin.host().local_origin().region);
+    let query =
+        |node| timeout(REMOTE_ENDS_TIMEOUT, admin.reads().peers().extents(node, stream.id, &shards, None));
+    let mut ends: BTreeMap<Lane, Offset> = BTreeMap::new();
+    for response in join_all(nodes.into_iter().map(query)).await.into_iter().flatten().flatten() {
+        for extent in extents_from_wire(&response).unwrap_or_default() {
+            let end = ends.entry(extent.lane).or_default();
+            *end = extent.end_offset.max(*end);
+        }
+    }
+    ends
+}
+
 /// Returns the extents of the lanes that are or were in the order, as this region stores them.
 ///
 /// # Errors
@@ -122,12 +140,7 @@ pub(super) async fn find_cut(
     is_forced: bool,
 ) -> Result<Cursor, ApiError> {
     let wanted_ends = if is_forced {
-        let shards = shards_of(admin, stream, |origin| origin == home.origin);
-        let ranges = admin.reads().remote_ranges(stream.id, &shards, None).await;
-        ranges
-            .into_iter()
-            .filter_map(|(lane, ranges)| Some((lane, ranges.iter().map(|range| range.end_offset).max()?)))
-            .collect()
+        remote_ends(admin, stream, home).await
     } else {
         fenced_ends(admin, stream, home).await
     };

@@ -1,6 +1,7 @@
 //! Implements `MoveHome` and `FailOverRegion`.
 
 use futures::StreamExt as _;
+use meridian_gateway::catalog_changes::CATALOG_PROPOSE_TIMEOUT;
 use meridian_metadata::catalog::{
     Catalog, Change, HomeChange, Outcome, RegionRow, check_home_region, require_home,
 };
@@ -90,6 +91,14 @@ pub(super) async fn fail_over_region(
         return Err(ApiError::new(Reason::InvalidArgument, message));
     }
     check_target_reachable(admin, to).await?;
+    // This also makes a dry run fail if the moves would, and lists the homes as they are now.
+    let barrier = admin.catalog().read_barrier(CATALOG_PROPOSE_TIMEOUT).await;
+    barrier.map_err(|_| {
+        explain_catalog_error(
+            ApiError::new(Reason::CatalogUnavailable, "").retry_after(CATALOG_PROPOSE_TIMEOUT),
+        )
+    })?;
+    let catalog = &admin.catalog().state();
     let requested = Move { to: to.id, is_forced: request.force || !is_reachable(admin, from.id).await };
     let mut moves = Vec::new();
     for (stream, _) in catalog.homes().iter().filter(|(_, home)| home.origin.region == from.id) {
@@ -97,9 +106,6 @@ pub(super) async fn fail_over_region(
         moves.push(async move {
             let result = match check_home_region(catalog, stream, to.name.as_str()) {
                 Err(error) => Err(error.into()),
-                Ok(_) if request.dry_run && admin.catalog().leader().is_none() => {
-                    Err(explain_catalog_error(ApiError::new(Reason::CatalogUnavailable, "")))
-                }
                 Ok(_) if request.dry_run => Ok(()),
                 Ok(_) => move_and_wait(admin, stream, requested, None).await,
             };

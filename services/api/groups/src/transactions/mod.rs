@@ -13,8 +13,10 @@ use std::time::Duration;
 use meridian_coordination::group::Now;
 use meridian_coordination::stored::GroupId;
 use meridian_coordination::transactions::{COORDINATOR_GROUP, TRANSACTION_KEY_PREFIX, Transactions};
-use meridian_types::{StreamId, TenantId};
-use meridian_wire::{ApiError, v1};
+use meridian_metadata::catalog::Catalog;
+use meridian_types::home::SegmentKind;
+use meridian_types::{Lane, StreamId, TenantId};
+use meridian_wire::{ApiError, Reason, v1};
 use parking_lot::Mutex;
 use v1::ask_group_request::Ask;
 use v1::ask_group_response::Answer;
@@ -31,6 +33,28 @@ use crate::runtime::row_writer::WriteTicket;
 /// Maximum time that a response waits for a transaction to complete in all lanes and groups. Waiting lets the producer
 /// read its own events and start the next transaction as soon as the response arrives.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Rejects the commit of a transaction that wrote to a home stream before its home was moved by force. Readers count its
+/// events there as aborted, so the producer must not be told that they were committed.
+fn check_not_cut_off(catalog: &Catalog, lanes: &[v1::Lane]) -> Result<(), ApiError> {
+    let is_cut_off = |lane: &Lane| {
+        let Some(home) = catalog.homes().get(lane.stream) else { return false };
+        if home.origin == lane.origin {
+            return home.pending_move.is_some_and(|pending_move| pending_move.is_forced);
+        }
+        let mut segments = home.segments.iter().rev().filter(|segment| segment.origin == lane.origin);
+        segments
+            .find(|segment| segment.kind != SegmentKind::Late)
+            .is_some_and(|last| last.kind == SegmentKind::Forced)
+    };
+    let cut_off = lanes.iter().filter_map(|lane| Lane::try_from(lane).ok()).find(is_cut_off);
+    let Some(stream) = cut_off.and_then(|lane| catalog.stream(lane.stream)) else { return Ok(()) };
+    let message = format!(
+        "cannot commit the transaction: the home of stream {} was moved by force; abort it, and repeat it in the new home",
+        stream.name
+    );
+    Err(ApiError::new(Reason::PlacementRefused, message))
+}
 
 impl GroupManager {
     /// Sends a request to the coordinator of a tenant's transactions.
@@ -58,6 +82,9 @@ impl GroupManager {
             transactions
                 .lock()
                 .release_if_owner_invalid(&key, |owner| self.catalog().state().can_publish_in(owner, tenant));
+        }
+        if request.ask == Some(Operation::Commit(true)) {
+            check_not_cut_off(&self.catalog().state(), transactions.lock().open_lanes(&key))?;
         }
         let apply_request = || {
             self.update_transactions(coordinator, transactions, |transactions, now| {

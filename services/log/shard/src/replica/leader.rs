@@ -248,11 +248,20 @@ impl Replica {
                     });
                 }
                 SequenceCheck::Expired => {
-                    return self.reject_after_confirming_leadership(
-                        request,
-                        PublishRejection::ProducerExpired,
-                        out,
-                    );
+                    match leader
+                        .producers
+                        .accepts_jump((stream, partition, producer.id), producer.sequence.get())
+                    {
+                        Some(true) => {}
+                        Some(false) => return send_rejection(PublishRejection::NotLeader),
+                        None => {
+                            return self.reject_after_confirming_leadership(
+                                request,
+                                PublishRejection::ProducerExpired,
+                                out,
+                            );
+                        }
+                    }
                 }
                 SequenceCheck::OutOfSequence(expected) => {
                     let rejection =

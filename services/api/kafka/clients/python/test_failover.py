@@ -139,20 +139,31 @@ def test_consumers_past_the_cut_detect_truncation(cluster: Cluster, java: Progra
     late = publish("us", topic, numbered("late", 10))
     for consumer in consumers:
         consumer.wait_for(before + late)
+    # librdkafka returns to the cut silently, unless it has `auto.offset.reset=error` like this consumer.
+    strict = reader("us")
+    strict.assign([TopicPartition(topic, 0, 0)])
+    assert len(strict.consume(20, TIMEOUT_SECONDS)) == 20
 
     meridian(f"stream move {topic} --to eu --force --yes")
     # These events reuse the offsets 10 to 19, so a consumer that ignored the cut would miss ten of them.
     after = publish("eu", topic, numbered("after", 20))
     for consumer in consumers:
         consumer.wait_for(after)
+    error = None
+    while error is None or error.code() == KafkaError._PARTITION_EOF:
+        event = strict.poll(TIMEOUT_SECONDS)
+        assert event is not None and (error := event.error()), "expected an error, and no further event"
+    assert "log truncation detected at offset 20 (leader epoch 1): broker end offset is 10 " in error.str()
+    strict.close()
     cluster.recover()
     stored = read_everywhere(topic, 40)
     assert [record.value for record in stored] == before + after + late
-    notices = {"librdkafka": "truncation", "franz-go": "lost records", "java": "Truncation detected"}
     wait_until(lambda: all(len(consumer.values()) >= 50 for consumer in consumers), "the late events")
     for consumer in consumers:
         assert consumer.values() == before + late + after + late, consumer.name
-        assert notices[consumer.library] in consumer.log_path.read_text(), consumer.name
+    _, franz_go, java_client = consumers
+    assert "lost records" in franz_go.log_path.read_text()
+    assert "Truncation detected" in java_client.log_path.read_text()
 
 
 def test_a_compacted_topic_hides_late_events(cluster: Cluster, java: Programs) -> None:

@@ -129,6 +129,34 @@ def test_idempotent_producers_run_through_planned_moves(java: Programs) -> None:
         assert producer.records() == records, producer.name
 
 
+def test_idempotent_producers_survive_a_forced_move(cluster: Cluster, java: Programs) -> None:
+    topic = "forced"
+    create_topic(topic, 1)
+    producers = [Application(java, library, "produce", "ap", topic) for library in LIBRARIES]
+
+    def send_and_wait(value: str) -> None:
+        for producer in producers:
+            producer.send(value)
+        for producer in producers:
+            producer.wait_for([value])
+
+    send_and_wait("before")
+    cluster.wait_for_mirrors()
+    cluster.pause_mirroring()
+    # The new home lacks this acknowledged event, so it sees a gap in each producer's sequence numbers.
+    send_and_wait("late")
+    cluster.kill()
+    fail_over("us", "eu")
+    send_and_wait("after")
+    cluster.recover()
+    read_everywhere(topic, 9)
+    send_and_wait("last")
+    stored = read_everywhere(topic, 12)
+    for producer in producers:
+        values = [record.value for record in stored if record.key == f"{topic}-{producer.library}"]
+        assert values == ["before", "after", "late", "last"], producer.name
+
+
 def test_consumers_past_the_cut_detect_truncation(cluster: Cluster, java: Programs) -> None:
     topic = "truncated"
     create_topic(topic, 1)
@@ -223,6 +251,20 @@ def test_transactions_commit_only_in_the_home() -> None:
     assert [record.value for record in read_everywhere(topic, 2)] == ["us", "eu"]
     uncommitted = read_everywhere(topic, 4, "read_uncommitted")
     assert [record.value for record in uncommitted] == ["aborted", "us", "aborted", "eu"]
+
+
+def test_open_transactions_end_after_a_planned_move() -> None:
+    topic = "open-transactions"
+    create_topic(topic, 1)
+    committing, aborting = (transactional_producer("us", f"{topic}-{number}") for number in range(2))
+    begin(committing, topic, "committed")
+    begin(aborting, topic, "aborted")
+    meridian(f"stream move {topic} --to eu")
+    publish("eu", topic, ["after"])
+    assert read("eu", topic) == []
+    committing.commit_transaction(TIMEOUT_SECONDS)
+    aborting.abort_transaction(TIMEOUT_SECONDS)
+    assert [record.value for record in read_everywhere(topic, 2)] == ["committed", "after"]
 
 
 def test_late_transactions_count_as_aborted(cluster: Cluster) -> None:

@@ -76,6 +76,24 @@ def test_streams_keeps_its_state(cluster: Cluster, java: Programs, unmirrored: i
     read_everywhere(f"{application.name}-counts", (60 + unmirrored) * len(USERS))
 
 
+def test_streams_repeats_late_transactions_if_the_old_home_returns_first(cluster: Cluster, java: Programs) -> None:
+    application = CountAndJoin(java, "returning")
+    application.click("us", 20)
+    cluster.wait_for_mirrors()
+    cluster.pause_mirroring()
+    process = application.start("us")
+    application.expect_counts("us", 20)
+    process.kill()
+    cluster.kill()
+
+    # All results count as aborted, so the offsets that their transactions committed in us must not count either.
+    fail_over("us", "eu")
+    cluster.recover()
+    application.start("eu")
+    application.click("eu", 1)
+    application.expect_counts("eu", 21)
+
+
 def test_connect_keeps_its_connectors_and_offsets(cluster: Cluster, java: Programs, tmp_path: Path) -> None:
     topic, rest = "lines", free_address()
     create_topic(topic, 1)

@@ -9,6 +9,7 @@ mod coordinate;
 pub mod errors;
 pub mod export;
 pub mod group_service;
+pub mod home_failover;
 mod kafka_membership;
 pub mod lag;
 pub mod lookup;

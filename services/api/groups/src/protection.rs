@@ -93,7 +93,7 @@ pub async fn check_no_protected_groups(manager: &GroupManager, stream: &StreamRo
 }
 
 /// Returns the records of a stream's groups that one shard stores.
-async fn groups_in_shard(
+pub(crate) async fn groups_in_shard(
     manager: &GroupManager,
     stream: &StreamRow,
     shard: ShardId,

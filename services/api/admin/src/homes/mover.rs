@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use meridian_groups::home_failover::take_over_groups;
 use meridian_metadata::catalog::{
     Catalog, Change, HomeChange, Outcome, StreamRow, possible_homes, require_home,
 };
@@ -185,6 +186,14 @@ async fn run_task(
     if admin.gateway().propose_change(Change::home(HomeChange::EndMove(end))).await?
         == Outcome::HomesChanged(true)
     {
+        if is_forced && ends.is_some() && home.origin.region != admin.host().local_origin().region {
+            let (groups, stream, old_home) = (admin.groups().clone(), stream.clone(), home.origin.region);
+            tokio::spawn(async move {
+                if let Err(error) = take_over_groups(&groups, &stream, old_home).await {
+                    tracing::warn!(stream = %stream.name, %error, "failed to take over a stream's consumer groups after a forced move");
+                }
+            });
+        }
         let (stream, from) = (&stream.name, admin.catalog().state().origin_name(home.origin));
         match ends {
             None => {

@@ -17,6 +17,7 @@ use super::super::errors::not_leader_error;
 use super::super::lookup::highest_term;
 use super::super::routing::{RegionStatuses, RegionUnreachable, RemoteGroupStatus};
 use super::{GroupCall, MAX_GLOBAL_POLL_WAIT};
+use crate::home_failover::was_home_forced_from;
 use crate::manager::GroupManager;
 use crate::runtime::coordinator::{ActiveRegion, Coordinator, GroupCell, GroupState};
 
@@ -92,13 +93,21 @@ impl GroupCall<'_> {
                 if is_read_only || region != previous_region {
                     return Ok(());
                 }
-                let status = self.manager.group_status_in(region, &self.id).await;
+                let is_forced = group_record.stored_group.queue.is_none()
+                    && was_home_forced_from(self.manager, self.id.stream, region);
+                let may_take_over = |state: &GroupState| {
+                    self.may_take_over(state)
+                        || (is_forced
+                            && matches!(state.active_region, ActiveRegion::Remote(active, _) if active == region))
+                };
+                let status =
+                    if is_forced { None } else { self.manager.group_status_in(region, &self.id).await };
                 if let Some(active_at) =
                     status.filter(|status| status.is_active).and_then(|status| last_active_at(&status.group))
                 {
                     self.state()?.active_region = ActiveRegion::Remote(region, active_at);
                 }
-                if !self.may_take_over(&*self.state()?) {
+                if !may_take_over(&*self.state()?) {
                     return Ok(());
                 }
                 let positions =
@@ -115,9 +124,9 @@ impl GroupCall<'_> {
                 let mut state = self.state()?;
                 // Check again, because the active region may have renewed its claim on the group since the first
                 // check.
-                if self.may_take_over(&state) {
+                if may_take_over(&state) {
                     tracing::warn!(group = %self.id.name, from = %region, "a global group is failing over to this region, because the group has no active \
-                     members in the region where it was running");
+                     members in the region where it was running, or its stream's home was forced away from there");
                     (state.group, state.active_region, state.regions_queried_at) =
                         (Some(group), ActiveRegion::Local, Instant::now());
                     state.queue_state = queue_state;

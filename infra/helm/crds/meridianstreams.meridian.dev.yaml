@@ -106,6 +106,23 @@ spec:
               deletionProtection:
                 description: Whether the cluster refuses to delete the stream.
                 type: boolean
+              home:
+                description: >-
+                  Makes a new stream a home stream, which one region writes. If omitted, an
+                  existing home stream keeps its home.
+                nullable: true
+                properties:
+                  automaticFailover:
+                    description: >-
+                      Whether the home moves by itself when a majority of the regions and witnesses
+                      cannot reach it.
+                    type: boolean
+                  region:
+                    description: |-
+                      The first home. Defaults to the region in which the stream is created. It is ignored once the stream exists, so
+                      that a failover is never undone.
+                    type: string
+                type: object
               labels:
                 additionalProperties:
                   type: string

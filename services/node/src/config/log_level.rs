@@ -15,6 +15,7 @@ const CRATE_LOG_TARGETS: &[&str] = &[
     "meridian_batch",
     "meridian_console",
     "meridian_coordination",
+    "meridian_driver",
     "meridian_enforcement",
     "meridian_files",
     "meridian_gateway",

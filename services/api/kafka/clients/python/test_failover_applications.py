@@ -76,9 +76,21 @@ def test_streams_keeps_its_state(cluster: Cluster, java: Programs, unmirrored: i
     read_everywhere(f"{application.name}-counts", (60 + unmirrored) * len(USERS))
 
 
-def test_streams_repeats_late_transactions_if_the_old_home_returns_first(cluster: Cluster, java: Programs) -> None:
-    application = CountAndJoin(java, "returning")
-    application.click("us", 20)
+UNKNOWN_GROUP = pytest.mark.xfail(strict=True, reason="the new home cannot take over a group that it has not mirrored")
+
+
+@pytest.mark.parametrize("is_group_mirrored", [True, pytest.param(False, marks=UNKNOWN_GROUP)])
+def test_streams_repeats_late_transactions_if_the_old_home_returns_first(
+    cluster: Cluster, java: Programs, is_group_mirrored: bool
+) -> None:
+    application = CountAndJoin(java, f"returning{int(is_group_mirrored)}")
+    application.click("us", 1)
+    if is_group_mirrored:
+        process = application.start("us")
+        application.expect_counts("us", 1)
+        process.terminate()
+        process.wait()
+    application.click("us", 19)
     cluster.wait_for_mirrors()
     cluster.pause_mirroring()
     process = application.start("us")

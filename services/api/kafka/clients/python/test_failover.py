@@ -160,11 +160,11 @@ def test_idempotent_producers_survive_a_forced_move(cluster: Cluster, java: Prog
 def test_consumers_past_the_cut_detect_truncation(cluster: Cluster, java: Programs) -> None:
     topic = "truncated"
     create_topic(topic, 1)
+    before = publish("us", topic, numbered("before", 10))
     # A forced move sends a global group back to its last mirrored commit, before its consumers can notice the cut.
     for library in LIBRARIES:
-        meridian(f"group create {topic} {topic}-{library} --scope region", "us")
+        meridian(f"group create {topic} {topic}-{library} --scope region --from=-1h", "us")
     consumers = [Application(java, library, "consume", "us", topic) for library in LIBRARIES]
-    before = publish("us", topic, numbered("before", 10))
     cluster.wait_for_mirrors()
     cluster.pause_mirroring()
     late = publish("us", topic, numbered("late", 10))

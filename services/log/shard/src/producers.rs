@@ -59,7 +59,7 @@ struct CachedProducer {
     rejected_jump: Option<i32>,
 }
 
-/// What a home stream's earlier homes know of a producer.
+/// A producer's state in the lanes of a stream's earlier homes.
 pub(crate) struct EarlierHome {
     /// The stream's current term.
     pub term: u16,

@@ -87,7 +87,7 @@ pub(crate) async fn move_and_wait(
     Err(ApiError::new(Reason::DeadlineExceeded, message))
 }
 
-/// What this region must do for a stream.
+/// The next step that this region takes in the move of a stream's home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Task {
     Finish,

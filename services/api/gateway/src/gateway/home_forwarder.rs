@@ -21,7 +21,7 @@ const RESPONSE_GRACE: Duration = Duration::from_secs(1);
 /// The most that the home's timeout is shortened by, so that its response arrives before the deadline.
 const MAX_RESPONSE_TRAVEL_TIME: Duration = Duration::from_secs(1);
 
-/// What the home reported besides the shard's reply: the regions that store the batch, or why it rejected the batch.
+/// The home's report on a forwarded batch: the regions that store it, or the error that rejected it.
 pub(crate) type HomeReport = Arc<OnceLock<Result<Vec<String>, ApiError>>>;
 
 /// A batch for a stream whose home is another region.

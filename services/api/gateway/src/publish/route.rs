@@ -5,7 +5,7 @@ use meridian_wire::{ApiError, Reason};
 
 use crate::gateway::Gateway;
 
-/// Where a stream's next batch goes.
+/// The destination of a stream's next batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HomeRoute {
     /// This region is the home, or the stream has none.
